@@ -242,12 +242,14 @@ _LAZY = {
 import_paths.import_all(f"{__name__}.messages")
 
 if not TYPE_CHECKING:  # or type checkers would accept any name
+    # Every eager export is capitalised, and the helpers that are imported above are not.
     _imported = [name for name in dir() if name[0].isupper() and name != "TYPE_CHECKING"]
     __all__ = sorted(_imported + " ".join(_LAZY.values()).split())
 
     def __getattr__(name: str) -> object:
         for module, names in _LAZY.items():
             if name in names.split():
+                # Imports leave little garbage, but start many collections.
                 with _gc_paused():
                     value = globals()[name] = getattr(import_module(f"{__name__}.{module}"), name)
                 return value

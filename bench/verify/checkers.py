@@ -106,6 +106,7 @@ def check_lost(run: Run, finding: Finding) -> None:
 
 
 def _may_have_none(run: Run, creation: JobAcknowledged) -> bool:
+    # A recurring job may be cancelled before its first occurrence exists.
     return creation.job_id in run.cancels and isinstance(creation.schedule, Every | Cron)
 
 
@@ -158,6 +159,7 @@ def _replays_lost(run: Run, finding: Finding) -> None:
         view = run.executions.get(replay.execution_id)
         attempts = [] if view is None else view.attempts
         later = any(instant_ms(one.claimed_at) >= replay.sent_us // 1000 for one in attempts)
+        # A replayed execution may pass its expiry while it waits, and then gets no attempt.
         expired = view is not None and view.reason == "expired"
         if view is None or (view.state in ("dead", "skipped") and not later and not expired):
             finding.violated(replay.execution_id, "replay acknowledged, but never attempted again")
@@ -190,6 +192,8 @@ def check_early(run: Run, finding: Finding) -> None:
 
 def _earliest_ms(creation: JobAcknowledged) -> int:
     """The earliest time at which the creator may see any execution of the job."""
+    # The cluster counts from a moment between the send and the response, so only the send is a safe
+    # bound.
     sent_ms = creation.sent_us // 1000
     match creation.schedule:
         case At(time=time):
@@ -238,6 +242,7 @@ def check_stale_accepted(run: Run, finding: Finding) -> None:
             newer = [
                 delivery
                 for delivery in deliveries
+                # A report that was sent earlier may have been applied before the new lease.
                 if delivery.token > answer.token and delivery.at_us < answer.sent_us
             ]
             if not newer:
@@ -309,6 +314,7 @@ def _expected_nominals(run: Run) -> Iterator[tuple[JobAcknowledged, range]]:
     for creation in run.creations.values():
         if isinstance(creation.schedule, Every | Cron):
             cancel = run.cancels.get(creation.job_id)
+            # A cancel may take effect as soon as it is sent, long before its response arrives.
             end_us = min(run.final.asked_us, cancel.sent_us) if cancel else run.final.asked_us
             yield creation, nominal_times(creation, end_us // 1000 - SETTLED_MS)
 
@@ -366,6 +372,7 @@ def check_duplicate_jobs(run: Run, finding: Finding) -> None:
     answered = {request_id for request_id, _ in by_request}
     requested = {sent.request_id: sent.jobs for sent in run.of(CreateSent)}
     unanswered = sum(jobs for request_id, jobs in requested.items() if request_id not in answered)
+    # A workflow's steps are jobs too, but no `JobAcknowledged` names them.
     of_steps = {step.job_id for one in run.final.workflows for step in one.steps.values()}
     unexpected = sorted(set(run.jobs) - set(run.creations) - of_steps)
     # A create whose response was lost may still have made its jobs.
@@ -436,6 +443,7 @@ def check_replicas(run: Run, finding: Finding) -> None:
     if len({node.applied_index for node in nodes}) > 1:
         indexes = {node.node: node.applied_index for node in nodes}
         finding.violated("cluster", f"applied indexes differ: {indexes}")
+    # Digests are comparable only at the same index.
     elif len({node.state_digest for node in nodes}) > 1:
         digests = {node.node: node.state_digest for node in nodes}
         finding.violated("cluster", f"state digests differ at one index: {digests}")

@@ -274,6 +274,7 @@ class Recorder:
         self.close()
 
 
+# Only the direct subclasses of `Event` that are defined above this line can be read back.
 _decoder: msgspec.json.Decoder[Event] = msgspec.json.Decoder(reduce(or_, Event.__subclasses__()))
 
 

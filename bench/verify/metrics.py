@@ -123,6 +123,7 @@ def leader_kills(run: Run) -> list[ProcessSignalled]:
 def next_leader(run: Run, kill: ProcessSignalled) -> LeaderObserved | None:
     """The next leader seen, of a higher term than any before the kill."""
     seen = run.of(LeaderObserved)
+    # A sighting of the killed leader may be recorded after the kill, so time alone does not do.
     before = max((s.term for s in seen if s.at_us <= kill.at_us), default=0)
     return next((s for s in seen if s.at_us > kill.at_us and s.term > before), None)
 
@@ -182,8 +183,11 @@ def _repeats(run: Run) -> tuple[int, int]:
         ended = {
             answer.token
             for answer in run.answers.get(execution_id, [])
+            # "duplicate" answers the repeat of a report that was accepted, but whose response was
+            # lost.
             if answer.kind in ("fail", "release") and answer.verdict in ("accepted", "duplicate")
         }
+        # A retried claim may get the same lease again, which is no new delivery.
         tokens = sorted({delivery.token for delivery in deliveries})
         for earlier in tokens[:-1]:
             if earlier in ended:

@@ -56,6 +56,7 @@ def check_repeats(events: Iterable[Event]) -> Finding:
             case ProcessSignalled(signal="kill"):
                 died_us[event.process] = event.at_us
     finding = Finding("repeats")
+    # Tokens rise with each lease, whereas a frozen worker may record its start after a later one.
     in_order = (starts[token] for token in sorted(starts))
     for execution_id, holders in grouped(in_order, lambda start: start.execution_id).items():
         for earlier, later in finding.examine(pairwise(holders)):
@@ -84,6 +85,7 @@ def _dropped_successes(events: list[Event]) -> set[int]:
     delivered a later success, has retired, or has lived on without any report in flight.
     """
     returned = [x for x in events if isinstance(x, HandlerReturned)]
+    # Any verdict counts, also "stale": a worker whose report is refused has not dropped it.
     answered = {x.token for x in events if isinstance(x, ReportAnswered)}
     waiting = {x.source for x in events if isinstance(x, ReportSent) and x.token not in answered}
     retired = {x.source for x in events if isinstance(x, WorkerRetired)}

@@ -63,9 +63,11 @@ class Run:
         A request may have been sent several times, and any of them may have created the job, so the
         first send time counts.
         """
+        # The list is reversed so that the earliest send of a request id is the one that stays.
         first_sent = {sent.request_id: sent.at_us for sent in reversed(self.of(CreateSent))}
         creations: dict[str, JobAcknowledged] = {}
         for ack in self.of(JobAcknowledged):
+            # Several requests get the same job if they share an idempotency key.
             first = creations.get(ack.job_id, ack)
             sent_us = min(first.sent_us, ack.sent_us, first_sent.get(ack.request_id, ack.sent_us))
             creations[ack.job_id] = replace(first, sent_us=sent_us)

@@ -83,6 +83,7 @@ def checkpointed(function: F) -> F:
     def arguments_of_checkpoint(run: ExecutionContext, args: Any, kwargs: Any) -> list[Any]:
         """The checkpoint gets the arguments to compare, and its function has all of them."""
 
+        # `wraps` passes on the return annotation, which is the type of the stored value.
         @functools.wraps(function)
         def call(*_: object) -> Any:
             return function(*args, **kwargs)
@@ -91,6 +92,7 @@ def checkpointed(function: F) -> F:
         async def call_async(*_: object) -> Any:
             return await function(*args, **kwargs)
 
+        # Calls are numbered, so without this comparison a new order would swap their values.
         without_self = args[1:] if is_method else args
         given = [*without_self, *sorted(kwargs.items())]
         compared = [each for each in given if not _has_framework_object(each)]

@@ -37,6 +37,7 @@ def _texts_in(value: object, seen: set[FunctionType]) -> Iterator[str]:
             inner += [value.__func__, *_text_attributes(value.__self__)]
         case functools.partial():
             inner += [value.func, value.args, *value.keywords.values()]
+        # `seen` ends the walk at a recursive function.
         case FunctionType() if value not in seen:
             seen.add(value)
             inner += _used_by(value)
@@ -54,6 +55,7 @@ def _used_by(function: FunctionType) -> Iterator[object]:
             yield cell.cell_contents
     for used in map(function.__globals__.get, function.__code__.co_names):
         is_helper = type(used) is FunctionType and used.__module__ == function.__module__
+        # A global text may be a prompt's template, so its edit must count as other code.
         if is_helper or type(used) is str:
             yield used
 

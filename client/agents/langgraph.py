@@ -104,6 +104,7 @@ def create_agent(
         token_limits: Like `limits`, but the cost is an estimate, which the real tokens replace.
         middleware: As in LangChain. Models and tools that it chooses for a call are covered too.
     """
+    # It goes last, because the user's middleware may replace the model or the tool of a call.
     innermost = _Checkpoints(options.get("system_prompt"), middleware)
     agent = agents.create_agent(*args, middleware=[*middleware, innermost], **options)
     return durable(agent, stream=stream, limits=limits, token_limits=token_limits)
@@ -184,6 +185,7 @@ def _durable_graph(original: _Graph, place: Place) -> _Graph:
     graph.config = merge_configs(graph.config, {"callbacks": [_GUARD]})
     if graph.store is not None and not isinstance(graph.store, WatchedStore):
         graph.store = cast(Any, WatchedStore(graph.store))
+    # The copy is shallow, so it would otherwise share this dict with the original graph.
     graph.nodes = {}
     for name, node in original.nodes.items():
         bound = inner = node.bound
@@ -191,6 +193,8 @@ def _durable_graph(original: _Graph, place: Place) -> _Graph:
             bound = _durable_graph(bound, place)
         if isinstance(inner, runnables.RunnableWithFallbacks):
             inner = inner.runnable
+        # This changes the original's node too, which is harmless: outside a task a durable tool is
+        # simply called.
         if isinstance(inner, ToolNode):
             inner.tools_by_name.update({k: durable(v) for k, v in inner.tools_by_name.items()})
         graph.nodes[name] = scoped = node.copy({"bound": bound})
@@ -285,6 +289,7 @@ def _graph_context(
             if agent is not None:
                 agent.finish()
     except _FINAL_ERRORS as error:
+        # The error is marked and not replaced, because the task's `except` clauses need its class.
         NonRetryable.mark(error)
         raise
 
@@ -296,6 +301,7 @@ def _is_passive(run: ExecutionContext) -> bool:
 
 def _refuse_own_persistence(graph: _Graph, config: Any, options: dict[str, Any]) -> None:
     """A replay that skipped finished nodes would give their stored results to later ones."""
+    # A graph that runs in a node of another gets that graph's checkpointer through the config.
     inherited = runnables.ensure_config(config).get("configurable", {}).values()
     has_saver = any(isinstance(x, BaseCheckpointSaver) for x in (graph.checkpointer, *inherited))
     if has_saver or graph.cache is not None:
@@ -357,6 +363,8 @@ class _Node(runnables.Runnable[Any, Any]):
             is_sent = isinstance(position, int)
             name = run.next_name(f"{self.name}[{position}]" if is_sent else self.get_name())
             try:
+                # A `ToolNode` only waits for its tools, which have scopes of their own. Any other
+                # node may do work, during which the job must not suspend.
                 with run.scope(name, passive=self._has_tools and _is_passive(run)):
                     record = runs.ScopeRecord(run) if self._has_tools else None
                     place.node = NodeRun(run)
@@ -405,6 +413,7 @@ class _DurableTool(_Tool):
             try:
                 with _running(self):
                     return codec.dump(invoke())
+            # A replay skips the tool, so the jump is stored as its result and then raised again.
             except ParentCommand as jump:
                 return codec.dump(_jump_of(jump))
 
@@ -472,6 +481,7 @@ def _tool_scope(tool: BaseTool, given: Any) -> Iterator[bool]:
         arguments = {name: arguments.get(name) for name in tool.args}
     text = json.dumps(arguments, default=text_of)
     functions = (getattr(tool, name, None) for name in ("func", "coroutine", "_run", "_arun"))
+    # Inside `run.unchecked()`, a node that has ended may add a tool call.
     if (node := None if UNCHECKED.get() else current_place().node) is not None:
         node.has_called_tool = True
     place = Place(limits=current_place().limits, owner=tool, node=node)

@@ -123,6 +123,7 @@ class DurableModel(_Model):
                     request.add(sender.invoke(input, config, **options))
             return request.dump()
 
+        # The first run continues from the stored form too, so it sees what each replay sees.
         return request.load(request.checkpoint(ModelLimits.checkpoint_sync, call))
 
     async def ainvoke(self, input: Any, config: Any = None, **options: Any) -> Any:
@@ -190,6 +191,7 @@ class _Request:
         self._parts: list[Any] = []
         self._prompt = calls.digest(text_of(prompt))
         place.prompts.add(self._prompt)
+        # Only calls with different prompts can get each other's answers by mistake.
         self._is_one_of_several = len(place.prompts) > 1 and not UNCHECKED.get()
         self._model_name = str(getattr(model, "model_name", None) or getattr(model, "model", ""))
         self._checks = ModelCall(_question_of(prompt, options, self._model_name))
@@ -210,6 +212,8 @@ class _Request:
             with entering(Place(owner=sender)):
                 yield sender
         except Exception as error:
+            # The marks decide the job's retry. Fallbacks need the error's class, so it is not
+            # replaced.
             service_errors.mark_provider_error(error)
             if isinstance(error, exceptions.ModelError) and not error.is_retryable:
                 NonRetryable.mark(error)
@@ -242,6 +246,7 @@ class _Request:
 
 def _for_streams(model: BaseChatModel, limits: ModelLimits) -> BaseChatModel:
     """Turn on what `ChatOpenAI` does by default only at OpenAI's own URL."""
+    # The class is compared by name, because its package need not be installed.
     if not any(each.__name__ == "BaseChatOpenAI" for each in type(model).__mro__):
         return model
     for client in "root_client", "root_async_client":
@@ -323,6 +328,7 @@ class ConfigurableModel(_ConfigurableModel):
             model = getattr(model, name)(*args, **kwargs)
         return model
 
+    # LangChain's methods return its own class, which would make no checkpoints.
     def with_config(self, *args: Any, **kwargs: Any) -> Any:
         return self.of(super().with_config(*args, **kwargs))
 

@@ -126,6 +126,8 @@ class _Series:
 
     def _record(self, name: str, prompt: str) -> None:
         self._to_record[name] = prompt
+        # A record costs a write. Calls in sequence, and those of a single gather, keep their order
+        # and need none.
         if not (self._has_ended_one and (self._is_concurrent or self._recorded)):
             return
         if self._is_stored(name) or len(self._durable.stored) > _MAX_CHECKPOINTS:
@@ -133,6 +135,7 @@ class _Series:
         new = {x: asked for x, asked in self._to_record.items() if self._recorded.get(x) != asked}
         self._to_record = {}
         if new:
+            # `add_fact` never replaces a record, so each one is named after its content.
             self._durable.add_fact(self._prefix + digest_of(ascii(new)), new)
 
     def _number_of(self, name: str) -> int:

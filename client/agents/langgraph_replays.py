@@ -44,6 +44,7 @@ class NodeRun:
         stored = self._durable.stored
         prefix = f"{self._name}/"
         own = [name for name in list(stored) if name.startswith(prefix)]
+        # These calls were stored by an earlier run, and this replay has not reached them yet.
         ahead = [name for name in own if name not in self._durable.made]
         is_replaced = any(runs.tool_of(x.removeprefix(prefix)) == calls.label(tool) for x in ahead)
         has_waited = any(x in stored and stored[x].kind != "value" for x in ahead)

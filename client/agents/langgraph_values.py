@@ -93,6 +93,7 @@ class ResultCodec:
             return value
         if kind is list:
             return self._encode_list(value)
+        # A key that starts with "$" could be taken for a marker, so such a dict is stored as pairs.
         if kind is dict and all(type(key) is str and key[:1] != "$" for key in value):
             return {key: self._encode(each) for key, each in value.items()}
         if (fields := _fields_of(value)) is not None:
@@ -106,6 +107,8 @@ class ResultCodec:
             content = base64.b64encode(value).decode()
         else:
             content = TypeAdapter(kind).dump_python(value, mode="json")
+        # A script's module name depends on how its worker is started, so `script_field` adds the
+        # importable one.
         name = f"{kind.__module__}:{kind.__qualname__}"
         return {_TYPE: name, "value": content, **script_field(kind.__module__)}
 
@@ -114,6 +117,7 @@ class ResultCodec:
         span: list[int] = []
         for value in values:
             at = self._positions.get(value.id or "") if isinstance(value, BaseMessage) else None
+            # A tool may return an edited message under the same id, which must be stored whole.
             if at is None or self._history[at] != value:
                 items.append(self._encode(value))
                 span = []
@@ -177,6 +181,8 @@ def _find(name: str, script: str | None) -> Any:
 
 def _build(kind: Any, content: Any) -> object:
     if issubclass(kind, BaseModel):
+        # The fields were validated before they were stored, and a validator could change them
+        # again.
         return kind.model_construct(**content)
     if kind is Send:
         return Send(content["node"], content["arg"], timeout=content["timeout"])

@@ -88,6 +88,7 @@ def _flattened(root: object) -> list[object]:
                 fields = dict(value) if isinstance(value, dict) else _fields_of(value)
                 inner = [*fields, *fields.values()]
             parts.append((type(value), len(inner)))
+            # The bound keeps the two snapshots around each tool call cheap for a large object.
             pending += inner[: _MAX_VALUES - len(pending)]
         else:
             parts.append(type(value))
@@ -98,6 +99,7 @@ def _fields_of(value: Any, is_root: bool = False) -> dict[Any, Any]:
     kind = type(value)
     is_record = dataclasses.is_dataclass(kind) or is_model_class(kind) or kind is SimpleNamespace
     is_own = not _is_of_library(kind)
+    # A library's object, such as a client with its connections, changes with every use.
     if not (is_own or is_record):
         return {}
     slots = (name for each in kind.__mro__ for name in vars(each).get("__slots__", ()))

@@ -82,6 +82,8 @@ class ModelLimits:
                             await run.hold_limit(use, pause)
                 raise
 
+        # The acquisition surrounds the checkpoint, because nothing inside a checkpoint can wait.
+        # Its cost is an estimate, since the tokens are known only from the response.
         async with await run.acquire(acquisition, *uses) as acquired:
             stored = await calls.checkpoint(name, call, numbering)
             await acquired.settle(*self._real(uses, count(stored)))

@@ -277,6 +277,7 @@ class _Proxy:
         return type(self.wrapped)
 
     def __getattr__(self, name: str) -> Any:
+        # `copy` makes an instance without `wrapped`, whose lookup would recurse for ever.
         if name.startswith("__") or name == "wrapped":
             raise AttributeError(name)
         return getattr(self.wrapped, name)
@@ -360,9 +361,11 @@ def _durable_handoff(handoff: Any, copies: dict[int, _DurableAgent]) -> Any:
 def _durable_options(options: dict[str, Any]) -> dict[str, Any]:
     session = options.get("session")
     config = options.get("run_config")
+    # `_Session` stores only the four basic methods, and passes any other call on in each replay.
     if hasattr(session, "run_compaction"):
         _refuse("a replay would compact this session again; pass its underlying session")
     if config is not None:
+        # The caller may use its config again, also outside a task, so only a copy is changed.
         config = RunConfig(**config) if isinstance(config, dict) else copy.copy(config)
         if config.input_queue is not None or config.sandbox is not None:
             _refuse("a replay cannot repeat an input_queue or a sandbox; remove it from RunConfig")
@@ -404,6 +407,7 @@ def _durable_callback(name: str, function: Callable[..., Any]) -> Callable[..., 
 
     async def durable(*args: Any) -> Any:
         with _scope(name, *args):
+            # A marked function makes durable calls, which are not allowed inside a checkpoint.
             if calls.is_marked(function) or _current_run() is None:
                 return await _called(function, *args)
             return values.load_value(await _checkpoint("result", lambda: stored_call(*args)))
@@ -445,6 +449,7 @@ class _Model(_Proxy):
         model = str(getattr(self.wrapped, "model", ""))
         source = run.instructions.get(given["system_instructions"])
         checks = ModelCall(question_of(given, model, source))
+        # Token limits need the usage, which a stream may lack unless it is asked for.
         if is_streamed and run.limits.counts_tokens and settings.include_usage is None:
             counted = replace(settings, include_usage=True)
             args = tuple(counted if each is settings else each for each in args)
@@ -525,6 +530,7 @@ class _ToolCall(_Proxy):
         if "usage" in stored:
             context.usage.add(deserialize_usage(stored["usage"]))
         output = values.load_value(stored["output"])
+        # Such a text is a stored error, and a replay skips the failure handler that wrote it.
         if tool.output_json_schema and type(output) is str and not output.lstrip().startswith("{"):
             await _exempt_from_schema(context)
         return output
@@ -538,6 +544,8 @@ class _ToolCall(_Proxy):
 
     async def _stored_call(self, context: ToolContext[Any], arguments: str) -> Any:
         shared = context.usage
+        # Parallel tools share the run's usage, so each counts in a copy. `__call__` then adds the
+        # stored increase, in the first run as in a replay.
         own = _ToolUsage()
         Usage.add(own, replace(shared, request_usage_entries=[]))
         own.request_usage_entries = list(shared.request_usage_entries)
@@ -579,6 +587,7 @@ class _Session(_Proxy):
 
         async def read() -> Any:
             items = values.dump_value(await self._call("get_items", wrapper, limit))
+            # Storing each read whole would grow with the square of the conversation.
             starts = [key for key, known in reads.items() if items[: len(known)] == known]
             start = max(starts, key=lambda key: len(reads[key]))
             return {"after": start, "items": items[len(reads[start]) :]}

@@ -74,6 +74,7 @@ def with_whole_streams(model: Any) -> Any:
         # The SDK returns a pair, with the stream second, only for a streamed request.
         if not isinstance(fetched, tuple):
             return fetched
+        # Some providers end a whole stream with only `[DONE]`. This gives it a finish reason.
         if (response := getattr(fetched[1], "response", None)) is not None:
             finish_at_done(response)
         return fetched[0], _CheckedStream(fetched[1])
@@ -96,6 +97,7 @@ class _CheckedStream:
         async for chunk in self._stream:
             is_whole |= any(choice.finish_reason for choice in chunk.choices or ())
             yield chunk
+        # A truncated answer would be stored, and returned by every replay. An error is retried.
         if not is_whole:
             raise agents.ModelBehaviorError(
                 "the model's stream has ended without a finish reason; if this provider never "

@@ -24,6 +24,7 @@ def accept_done(client: object) -> None:
     http = getattr(client, "_client", None)  # no public attribute has it
     # httpx awaits the hooks of an async client, which alone has `aclose`.
     hook = finish_at_done_async if hasattr(http, "aclose") else finish_at_done
+    # A client without `event_hooks` gets the default `[hook]`, and so is left alone.
     if hook not in (hooks := getattr(http, "event_hooks", {}).get("response", [hook])):
         hooks.append(hook)
 
@@ -32,6 +33,7 @@ def finish_at_done(response: Any) -> None:
     """Repair the body of an HTTP response as it is read."""
     is_stream = "text/event-stream" in response.headers.get("content-type", "")
     is_chat = is_stream and response.request.url.path.endswith("/chat/completions")
+    # The hook stays on the application's client, whose calls outside tasks must not change.
     if not is_chat or current_execution(required=False) is None:
         return
     read = response.iter_bytes
@@ -64,6 +66,7 @@ class _Body:
 
     def add(self, piece: bytes) -> bytes:
         """Return the lines that are complete."""
+        # A piece may end in the middle of a line, even of `[DONE]`.
         *lines, self.rest = (self.rest + piece).split(b"\n")
         return b"".join(self._before(line) + line + b"\n" for line in lines)
 
@@ -76,5 +79,6 @@ class _Body:
         if data != b"[DONE]" or self._has_reason or not self._last_chunk:
             return b""
         reason = "tool_calls" if self._has_tool_call else "stop"
+        # The new chunk copies the last one for its id and model, but must not repeat its usage.
         end = {"choices": [{"index": 0, "delta": {}, "finish_reason": reason}], "usage": None}
         return f"data: {json.dumps(json.loads(self._last_chunk) | end)}\n\n".encode()

@@ -55,6 +55,7 @@ async def dump_stream(
             items.append(event.item)
         elif event.type == "response.completed":
             response = event.response
+    # A partial answer must not be stored, or every replay would return it.
     if response is None:
         raise ModelBehaviorError("the model's stream has ended without a complete response")
     usage = _dump_item(response.usage) if response.usage else {}
@@ -77,6 +78,7 @@ def load_response(stored: dict[str, Any]) -> ModelResponse:
     return ModelResponse(output, deserialize_usage(stored["usage"]), **details)
 
 
+# A checkpoint is one value, so the SDK's runner gets its events only once the response is stored.
 def events_of(response: ModelResponse) -> Iterator[TResponseStreamEvent]:
     """Yield a response as a stream in which each text arrives in one piece."""
     numbers = itertools.count()

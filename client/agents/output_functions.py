@@ -28,6 +28,7 @@ async def run_once(name: str, function: Callable[[], Awaitable[Any]]) -> Any:
     with calls.listing_checkpointed() as helpers:
         result = await function()
     # A dry replay, as in a deploy check, must not make the new checkpoint below.
+    # Calls of `checkpointed` helpers do not count, because `_replay` makes them again by name.
     if _count_calls(record) > before + len(helpers) or DRY_NOTE in run.notes:
         return result
     value = stored_values.dump_value(result)
@@ -38,6 +39,7 @@ async def run_once(name: str, function: Callable[[], Awaitable[Any]]) -> Any:
             "module"
         )
         return result
+    # Only now is it certain that replays will skip the function, and so lose its changes.
     watch.warn_if_changed(name)
     await _checkpoint(record, numbered, {"value": calls.storable(value), "helpers": helpers})
     return result
@@ -58,6 +60,7 @@ async def _checkpoint(record: runs.ScopeRecord, name: str, value: object = None)
     async def stored() -> Any:
         return value
 
+    # A replay makes a helper's call here without the arguments that it was stored with.
     with record.run.unchecked():
         call = record.run.checkpoint(name, stored)
     return await call

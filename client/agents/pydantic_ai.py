@@ -241,6 +241,7 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
             nonlocal raised
             try:
                 return {"output": await handler(output)}
+            # The rejection is stored too, so that a replay asks for the same correction.
             except (exceptions.ModelRetry, exceptions.ToolRetryError) as retry:
                 raised = retry
                 return {"retry": str(retry)}
@@ -258,6 +259,7 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
         """Give a scope to work that runs beside the agent's own, such as a parallel guardrail."""
         if (run := calls.durable_run()) is None:
             return None
+        # The name is taken now, because the branches may start in another order in a replay.
         name = run.next_name("branch")
 
         async def run_in_scope(body: Callable[[], Awaitable[T]], /) -> T:
@@ -375,6 +377,7 @@ class _Checkpoints(durable_exec.JournalCallableOperationBackend[Mapping[str, Any
                 with lost_state.watching(operation):
                     return await _checkpoint(f"{owner}.{operation}", body)
             case durable_exec.EventStreamHandlerId():
+                # Only a user's handler has effects that a replay must not repeat.
                 return await _checkpoint("event", body) if self._stores_events else None
         return await _checkpoint(name.removeprefix(self._prefix), body)
 
@@ -418,6 +421,7 @@ async def _tool_result(body: Callable[[], Awaitable[Any]]) -> Any:
     stored: Any = await _checkpoint("result", call)
     if total := stored.pop("run_usage", None):
         missing = codec.load(RunUsage, total) - usage
+        # Nothing is missing in the run that has really called the tool, so it counts once.
         if missing.requests > 0:
             missing.tool_calls = max(missing.tool_calls, 0)
             usage.incr(missing)
@@ -434,6 +438,7 @@ async def _listing(name: str, body: Callable[[], Awaitable[object]]) -> object:
 
     if (stored := await _checkpoint(name, changes)) != _UNCHANGED:
         latest[name] = stored
+    # The next listing is compared with this one, so the framework must not get to change it.
     return copy.deepcopy(latest[name])
 
 
@@ -468,6 +473,8 @@ class _MessageWaiter(durable_exec.ExternalEventWaiter):
         run = current_execution()
 
         async def hand_out() -> Any:
+            # The key is unique to this checkpoint and the same in each attempt, so it names the
+            # message that answers exactly this question.
             token = run.checkpoint_key
             return {"token": token, "answer": await ask(token)}
 
@@ -526,6 +533,7 @@ def _tokens_of(stored: Any) -> int:
 def _pause_after(failed: Exception) -> timedelta | None:
     error = failed.__cause__ if isinstance(failed, ModelFailed) else None
     is_429 = getattr(error, "status_code", None) == 429
+    # An exhausted quota may be a 429 too, but it is permanent, so no pause would help.
     has_credit = not isinstance(error, exceptions.ModelQuotaExceededError)
     if has_credit and (is_429 or isinstance(error, exceptions.ModelRateLimitError)):
         return service_errors.as_pause(_wait_s(failed))

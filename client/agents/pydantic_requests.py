@@ -92,6 +92,7 @@ class WholeStreams(WrapperModel):
             yield stream
             is_responses = _is_a(stream, "OpenAIResponsesStreamedResponse")  # it has no switch
             has_ended = stream.finish_reason or stream.cancelled or stream.state == "suspended"
+            # A truncated answer would be stored, and returned by every replay. An error is retried.
             if is_responses and not has_ended and stream.state != "complete":
                 message = "the stream has ended without a complete response"
                 raise ModelConnectionError(self.model_name, message, phase="read")
@@ -115,9 +116,11 @@ def _strict(model: Model) -> Model:
             "profile": {"openai_chat_streaming_requires_finish_reason": True, **model.profile}
         }
         if is_changed := _is_a(model, "OpenAIChatModel"):
+            # Some providers end a whole stream with only `[DONE]`, which must pass the check.
             accept_done(getattr(model, "client", None))
     if not is_changed:
         return model
+    # Only a copy is changed, because the application may share the model between agents.
     strict = object.__new__(type(model))
     vars(strict).update(vars(model), **changes)
     return strict

@@ -132,6 +132,7 @@ class AgentRun(ScopeRecord):
         nodes = calls.digest(*sorted(names))
         if stored := self._durable.stored.get(record):
             self._has_other_nodes = stored.value != nodes and not UNCHECKED.get()
+        # A run that began without this record may have had other nodes than the present ones.
         elif not self._earlier:
             self._durable.add_fact(record, nodes)
 
@@ -142,6 +143,7 @@ class AgentRun(ScopeRecord):
         if self._has_other_nodes and (ahead := self._unreached()):
             what = f"{self.name!r} has other nodes, and would make a new call before {ahead[0]!r}"
             doubt(self.run, what)
+        # An inner agent's call is a new call of the outer run too, which may have ended.
         if self._outer is not None:
             self._outer.check_new_call()
 

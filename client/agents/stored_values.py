@@ -45,12 +45,15 @@ def dump_value(value: Any) -> Any:
         name = f"{kind.__module__}:{kind.__qualname__}"
         adapter = _adapter(_class_named(name, script=kind.__module__))
         data = adapter.dump_python(value, mode="json", by_alias=True)
+        # A script's module name depends on how its worker is started, so `script_field` adds the
+        # importable one.
         stored = {"@class": name, "value": data, **script_field(kind.__module__)}
         if zones := _dump_zones(value):
             stored["zones"] = zones
         # A replay builds prompts from the value's text, so it must come back looking the same.
         if repr(load_value(stored)) == repr(value):
             return stored
+    # The function has already had its effects, so a result that cannot be rebuilt must not fail it.
     return {"@text": str(value), "repr": repr(value)}
 
 

@@ -59,6 +59,7 @@ class ApiKeyCalls(BaseClient):
             expires_after_ms = duration_ms(expires_after_ms, "expires_after_ms")
         body = messages.NewApiKey(
             name=name,
+            # A string is a sequence too, which `tuple` would split into letters.
             roles=(roles,) if isinstance(roles, str) else tuple(roles),
             queues=(queues,) if isinstance(queues, str) else tuple(queues),
             limits=(limits,) if isinstance(limits, str) else tuple(limits),

@@ -57,6 +57,7 @@ class AuditCalls(BaseClient):
         pages = self._pages("/v1/audit", messages.AuditPage, query | rest, consistency, min_index)
         warned = False
         async for page in pages:
+            # `dropped` describes the whole search and not one page, so one warning is enough.
             if page.dropped and not warned:
                 lost = "; ".join(map(_describe, page.dropped))
                 warned = True
@@ -67,6 +68,8 @@ class AuditCalls(BaseClient):
 
 
 def _describe(dropped: messages.DroppedAuditEntries) -> str:
+    # The node withholds the count and the actors if some entries may be in queues that the caller
+    # may not see. It also omits more than eight actors.
     what = (
         f"{dropped.count or 'some'} {dropped.action} {'entry' if dropped.count == 1 else 'entries'}"
     )

@@ -82,10 +82,12 @@ class BackupCalls(BaseClient):
                     return await self._download(write, archive, progress)
             except _BadDownload as error:
                 problem = str(error)
+            # A stream cannot take back the part that it has got.
             if not isinstance(path, str | os.PathLike):
                 raise errors.Unavailable(f"the backup failed, from {problem}")
         raise errors.Unavailable(f"the backup failed {MAX_DOWNLOADS} times, last from {problem}")
 
+    # The client confirms, because a node cannot know whether what it has sent was stored.
     @facts.changes()
     async def confirm_backup(self) -> BackupConfirmed:
         """Record that a whole backup has just been stored, for the cluster's status and metrics.
@@ -172,6 +174,7 @@ def _writing(target: str | os.PathLike[str] | IO[bytes], overwrite: bool) -> Ite
 @contextmanager
 def _atomic_file(path: Path, overwrite: bool) -> Iterator[IO[bytes]]:
     """Yield a file of mode 0600 that durably becomes `path`, unless the block raises."""
+    # The final rename would replace a device or a pipe, such as /dev/null, with a file.
     if path.exists() and not path.is_file():
         raise OSError(errno.EINVAL, "Not a regular file", str(path))
     if path.exists() and not overwrite:
@@ -180,6 +183,7 @@ def _atomic_file(path: Path, overwrite: bool) -> Iterator[IO[bytes]]:
     import tempfile  # slow to import
 
     _delete_abandoned(path.parent)
+    # A rename is atomic only within one file system. The name is cut to leave room for the suffix.
     descriptor, partial = tempfile.mkstemp(_PARTIAL, f".{path.name[:100]}.", path.parent)
     try:
         with os.fdopen(descriptor, "wb") as file:
@@ -191,6 +195,7 @@ def _atomic_file(path: Path, overwrite: bool) -> Iterator[IO[bytes]]:
         Path(partial).unlink(missing_ok=True)
         raise
     files.sync_directory(path.parent)
+    # Windows ignores the mode, so others may be able to read the backup.
     if warning := users.exposure_warning(path):
         log.warning("%s", warning)
 

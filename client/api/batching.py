@@ -84,6 +84,7 @@ class _Batch(Generic[E]):
         """Get the outcomes. After an interruption, another call of this repeats the request."""
         if self.is_settled:
             return
+        # A request exists already only if an earlier sender was interrupted, perhaps after sending.
         self._maybe_applied = self._request is not None
         try:
             await self._send_together(client)
@@ -120,6 +121,7 @@ class _Batch(Generic[E]):
             return
 
     def _new_request(self, client: BaseClient) -> _Request:
+        # A caller in another thread may withdraw its job meanwhile.
         jobs = self.jobs.copy()
         request_id = client.new_request_id()
         body = encode({"jobs": list(jobs.values()), "request_id": request_id})
@@ -224,6 +226,7 @@ def _is_rejection(error: errors.TimeballError) -> bool:
 
 def _weight(job: bytes) -> int:
     """Return an upper bound of what a node counts for a one-time job when it splits a batch."""
+    # Too high a bound only makes batches smaller. Too low a one would let a node split a batch.
     return 1_024 + 5 * len(job)
 
 
@@ -317,6 +320,7 @@ class CreateBatcher(ABC, Generic[E]):
 
     def _ended(self, client: BaseClient, sent_ms: int) -> None:
         with self._lock:
+            # `_batch_for` has already dropped a request that took longer than the hold.
             if sent_ms in self._sent_ms:
                 self._sent_ms.remove(sent_ms)
             if self._open is not None and self._open.earliest_ms <= client._policy.now_ms():

@@ -50,6 +50,7 @@ def check_wait(
                 "or use asyncio.to_thread"
             )
         return
+    # This may cost a request, so it comes after the cheap checks.
     if has_ended():
         return
     # `MAX_DELAY_MS` is a century, which callers pass for a wait without a limit.

@@ -86,6 +86,7 @@ class BulkCalls(ExecutionCalls):
         selection = _selection(action, await self._fields(action, filters), to_queue, force)
 
         def count(cursor: str | None) -> Awaitable[BulkPreview]:
+            # A preview is a POST only because the filter needs a body, so it counts as no write.
             body = encode_request({**selection, "cursor": cursor})
             return self._call(HttpCall("POST", "/v1/bulk/preview", BulkPreview, body, writes=False))
 
@@ -156,6 +157,7 @@ class BulkCalls(ExecutionCalls):
         `on_progress` is called about once a second while it runs.
         """
         while True:
+            # A strong read cannot miss an action that has just started, as a lagging node would.
             query = {**self._freshness("strong", 0), "wait_ms": _WAIT_MS}
             call = read_call(f"/v1/bulk/{segment(bulk_id)}", BulkAction, query)
             action = await self._call(call._replace(wait_ms=_WAIT_MS))

@@ -45,6 +45,7 @@ def shared_by(method: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]
 
     @functools.wraps(method)
     async def call(*args: Any, **kwargs: Any) -> T:
+        # With a deadline each, nested methods could take a multiple of the client's timeout.
         if _active() is not None:
             return await method(*args, **kwargs)
         outer = _CURRENT.set(deadline := _Deadline())

@@ -108,9 +108,11 @@ class ClusterCalls(BaseClient):
         """Return what needs attention. It needs no quorum, so it may then be out of date."""
         return await self._status(
             read_call("/v1/attention", messages.FindingList, {}),
+            # Every release keeps this title, so it is safe to compare.
             lambda found: all(each.title != NO_LEADER_TITLE for each in found.findings),
         )
 
+    # A node that is cut off still responds, but would report an outage that the others do not have.
     async def _status(self, call: HttpCall[T], has_leader: Callable[[T], bool]) -> T:
         """Return the response of a node that has a leader, and prefer it; or else the first."""
         first = await self._call(call)
@@ -198,6 +200,7 @@ class ClusterCalls(BaseClient):
     ) -> messages.Membership:
         encoded = None if body is None else encode_request(body)
         path = f"/v1/cluster/{path}"
+        # Each change names its end state, so a repeat needs no request id.
         repeat = Repeat.ALWAYS_SAFE
         return await self._call(HttpCall(method, path, messages.Membership, encoded, repeat=repeat))
 
@@ -238,6 +241,7 @@ class ClusterCalls(BaseClient):
                     " `timeball workers running NAME` lists those of a worker"
                 )
             await self._transport.drive(pausing(_POLL_MS))
+            # A lagging node may not know the pause yet, which would look like a resume.
             pause = (await self.cluster(consistency="strong")).pause
         raise Conflict("the cluster was resumed while this call waited for its running jobs")
 

@@ -241,6 +241,7 @@ def completed(given: ConnectionSettings, chosen: ConnectionSettings) -> Connecti
     """Return `chosen`, with the key that was `given` without URLs, if any. Raises ValueError."""
     if given.urls:
         return chosen
+    # Any local user could be listening on the default ports, and would get the key.
     if chosen.is_default:
         raise ValueError(_KEY_WITHOUT_URLS)
     if given.api_key is None:
@@ -266,6 +267,7 @@ def parse_urls(urls: Address) -> list[str]:
     if not isinstance(given, list) or not all(isinstance(text, str) for text in given):
         raise TypeError("an address is a string, a list of strings, or the Path of a directory")
     if any(is_directory(text.lstrip()) for text in given):
+        # A path may contain commas, at which it has just been split.
         address = ",".join(given).strip().strip(",")
         if re.search(r"[,\s](dir:|https?://)", address):
             raise ValueError("a directory is a whole cluster: give no other address beside it")
@@ -306,6 +308,7 @@ def _masked(text: str) -> str:
 def _find_key(key: str | None, file: FilePath | None, environ: Mapping[str, str]) -> Secret | None:
     key_source = "the API key"
     file_source = "the API key file"
+    # Either argument hides both variables, so that it cannot clash with the other form's variable.
     if key is None and file is None:
         key_source = API_KEY_VARIABLE
         file_source = API_KEY_FILE_VARIABLE
@@ -319,6 +322,7 @@ def _find_key(key: str | None, file: FilePath | None, environ: Mapping[str, str]
         raise TypeError(f"api_key must be a string, got {type(key).__name__}")
     if not key:
         return None
+    # A path would pass `_KEY`, and then be sent as the key.
     if os.path.isfile(key):
         raise ValueError(
             f"{key_source} is the name of a file; pass a key file as api_key_file, "
@@ -334,6 +338,7 @@ def _read_key(file: FilePath, source: str) -> Secret:
             text = decode_text(opened.read(MAX_KEY_FILE_BYTES))
     except (OSError, ValueError) as error:
         why = error.strerror if isinstance(error, OSError) else error
+        # The cause is dropped, because its text has the path, which may be a misplaced key.
         raise ValueError(f"cannot read {source}: {why}") from None
     lines = [line for line in map(str.strip, text.split("\n")) if line and line[0] != "#"]
     if len(lines) != 1:

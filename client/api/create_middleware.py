@@ -27,6 +27,8 @@ def for_create_many(
     """
 
     def register(function: CreateManyMiddleware) -> CreateManyMiddleware:
+        # As an attribute, the batch form comes with its middleware, so a client needs only one
+        # list.
         vars(middleware)["around_create_many"] = function
         return function
 
@@ -44,6 +46,7 @@ def chain(
 ) -> Callable[[Given], Awaitable[Made]]:
     """Compose middleware around `last` into one function; the first is the outermost."""
     for one in reversed(middleware):
+        # A closure in this loop would see only the last values of its variables.
         last = _before(one, last)
     return last
 

@@ -136,6 +136,7 @@ class DeadLetterCalls(ExecutionCalls):
         with that name and all later ones, so that they run again. The messages that they have
         received come again, unless `drop_messages` is set.
         """
+        # An older node rejects these fields, so each is sent only if it is used.
         options: dict[str, object] = {}
         if from_checkpoint is not None:
             options["from_checkpoint"] = from_checkpoint
@@ -181,6 +182,7 @@ class DeadLetterCalls(ExecutionCalls):
         self, ids: Sequence[str], send: Callable[[object], Awaitable[list[R]]]
     ) -> list[R]:
         """Send ids in batches. An id from before its job was rescheduled stands for the new one."""
+        # A string is a sequence too, and each of its digits would be taken for a job's id.
         ids = [ids] if isinstance(ids, str) else ids
         results: list[R] = []
         letters = [await self._letter_id(each) for each in call_deadline.renewing(ids)]
@@ -242,6 +244,7 @@ class DeadLetterCalls(ExecutionCalls):
         for name in filters.keys() & {"died_after", "died_before"}:
             filters[name] = instant(filters[name], name)
         if isinstance(job := filters.get("job"), str):
+            # This refuses the id of one run of a schedule, as the filter would match all its runs.
             filters["job"] = await self._job_id_to_change(job, verb)
         newest = await self._newest(filters)
         if newest is None or (limit is not None and limit < 1):
@@ -260,6 +263,7 @@ class DeadLetterCalls(ExecutionCalls):
             size = MAX_BATCH if limit is None else min(limit - matched, MAX_BATCH)
             body = encode_request({**chosen, "limit": size, "cursor": cursor})
             path = f"/v1/dead/{verb}-matching"
+            # A node that does not recognise a repeat would apply it to the next letters that match.
             repeat = Repeat.NEW_EFFECT
             return self._call(
                 HttpCall("POST", path, messages.DeadMoved, body, prefer=prefer, repeat=repeat)
@@ -286,6 +290,7 @@ class DeadLetterCalls(ExecutionCalls):
     async def _newest(self, filters: dict[str, Time]) -> str | None:
         """Return the time just after the newest match died; None if nothing matches."""
         query = {**filters, "limit": 1}
+        # A lagging node would give too early a bound, and the latest letters would be left out.
         async for page in self._pages("/v1/dead", messages.ExecutionList, query, "strong"):
             for letter in page.executions:
                 assert letter.finished_at is not None, "it is dead"

@@ -354,6 +354,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):
         waits = bool(follow) and limit_ms != 0
         has_ended = False
         if waits:
+            # This warns of a wait that keeps its own worker from starting, as in a startup hook.
             guards.before_wait()
         execution_id = await self._execution_id(execution_id)
         query: dict[str, str | bool] = {
@@ -380,6 +381,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):
                             elif others := ", ".join(entry.other_streams):
                                 ended = f"execution {execution_id} has ended without the stream"
                                 log_warnings([f"{ended} {name!r}; it has: {others}"])
+                # Only the time limit ends a followed stream before its `StreamEnd`.
                 if follow and not has_ended:
                     raise TimeoutError(NOT_ENDED)
                 return
@@ -405,6 +407,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):
                 if not (execution_id := error.replaced_by):  # it was rescheduled
                     raise
 
+    # A worker's own calls bypass the enqueue log, through which a replay skips a task's changes.
     @facts.changes(logged=False)
     async def write_checkpoints(
         self, items: Sequence[messages.CheckpointWrite], *, timeout_ms: Duration | None = None

@@ -61,6 +61,8 @@ class ErasureCalls(StoreCalls):
         uncertain: dict[str, NotErased] = {}
         values: set[str] = set()
         warnings: dict[str, None] = {}
+        # Each id has its own search, and two searches may find the same relatives. So the results
+        # are collected by id.
         for selection in selections:
             async for page in self._erase_pages(filter_fields(selection)):
                 # Only ids are sent back, because a filter may be personal data and must not reach
@@ -155,6 +157,7 @@ def _filter_for(given: str) -> BulkFilterKeywords:
     if given.startswith("wf-"):
         return {"workflow": given}
     job_id, dash, _ = given.partition("-")
+    # The filter `job` alone would match every run of a schedule.
     return {"job": job_id, "query": f"id:{given}"} if dash else {"job": job_id}
 
 

@@ -83,6 +83,7 @@ class Facts:
         FACTS[method.__name__] = self
         METHODS[method.__name__] = method
         first = method.__code__.co_varnames[1:2]
+        # `executions` names its job in the keyword `job`, and not in a first parameter.
         takes_id = method.__name__ == "executions" or (
             not self.changes and any(x.endswith("_id") for x in first)
         )
@@ -195,6 +196,7 @@ async def is_own(given: str, owner: str, check: Callable[[], Awaitable[bool]]) -
     try:
         return await remembered(Read(given, f"of {owner}", bool, True), check)
     except JobExpired:
+        # `JobExpired` means that an earlier run has known the job, which is gone now.
         return True
 
 

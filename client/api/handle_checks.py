@@ -26,6 +26,8 @@ class _Status:
         if handle is None:
             return self
         fields = vars(handle)
+        # A job's handle is a frozen struct, which has the field in a slot. A workflow's has it in
+        # its dict.
         status = self._slot.__get__(handle) if self._slot else fields["status"]
         # Debuggers and serializers read every field, without naming it.
         if is_called_by_user() and "status" in sys._getframe(1).f_code.co_names:
@@ -48,6 +50,7 @@ class _BoundState(partial[Any]):
             warn_of_mistake('state is a method; write state() == "succeeded", for example')
         return self is other
 
+    # Defining `__eq__` would otherwise make the bound method unhashable.
     __hash__ = object.__hash__
 
 

@@ -49,6 +49,7 @@ class JobCalls(ExecutionCalls, QueueWarnings):
 
         Only a search has an earlier payload, and it masks sensitive arguments.
         """
+        # A job at its first version was never edited, so it needs no search.
         if job.version > 1:
             with suppress(TimeballError):  # the key may not search
                 page = await self.search_page(text=execution_id, job=job.job_id)
@@ -163,6 +164,8 @@ class JobCalls(ExecutionCalls, QueueWarnings):
 
         If the first response was lost, the retry may return "finished" for a job that it cancelled.
         """
+        # The id of one run of a schedule is refused, because the cancel would end the whole
+        # schedule.
         path = f"/v1/jobs/{segment(await self._job_id_to_change(job_id, 'cancel'))}/cancel"
         request = messages.JobCancel(force, children, caller, whole_name)
         body = encode_request(request) if force or children or caller or whole_name else None
@@ -186,6 +189,7 @@ class JobCalls(ExecutionCalls, QueueWarnings):
         """
         fields = {"rows": list(rows), "seen_index": seen_index}
         body = encode_request({**fields, "watched": list(watched)} if watched else fields)
+        # The cluster recognises each row by its key, so a repeat needs no request id.
         path = "/v1/outbox/send"
         safe = Repeat.ALWAYS_SAFE
         call = HttpCall("POST", path, messages.RowsSent, body, repeat=safe)

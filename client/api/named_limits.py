@@ -45,6 +45,7 @@ class LimitCalls(BaseClient):
         min_index: int = 0,
     ) -> LimitView:
         """Return the allowance and the use of a limit, or of one key. Raises `NotFound`."""
+        # `text` is the key as the cluster stores it, or None for the whole limit.
         name, text = name_and_key(limit, key)
         fresh = self._freshness(consistency, min_index)
         return await self._get(_path(name), LimitView, key=text, **fresh)
@@ -69,6 +70,7 @@ class LimitCalls(BaseClient):
             for each in page.limits:
                 yield each
 
+    # A durable task's stored log of its changes depends on `takes`, so that must not change.
     @facts.changes(takes="limit")
     async def set_limit(
         self,
@@ -117,8 +119,11 @@ class LimitCalls(BaseClient):
         name, text = name_and_key(limit, key)
         when: dict[str, Any] = {"until": until}
         if not isinstance(until, datetime):
+            # The cluster adds the delay to its own clock. It rejects a negative one, which a
+            # computed wait may be.
             when = {"delay_ms": max(duration_ms(until, "until"), 0)}
         body = encode_request(messages.LimitHold(key=text, **when))
+        # A hold never shortens another, so a repeat can do no more than end a little later.
         path = f"{_path(name)}/hold"
         return await self._call(HttpCall("POST", path, LimitView, body, repeat=Repeat.ALWAYS_SAFE))
 

@@ -49,6 +49,7 @@ class NotificationCalls(BaseClient):
         if isinstance(condition, str):
             condition = NotificationCondition(condition)
         body = messages.NotificationRulePut(
+            # This converts the nested times and durations. The prefix names the field in an error.
             condition=normalized(condition, "condition."),
             job=normalized(job, "job."),
             group_ms=duration_ms(group_ms, "group_ms"),
@@ -78,5 +79,6 @@ class NotificationCalls(BaseClient):
     @facts.changes()
     async def send_test_notification(self, name: str) -> messages.NotificationTestSent:
         """Create a rule's job with a test notification. `wait` for it to learn the outcome."""
+        # `_call` adds a request id, so a retry after a lost response creates no second job.
         path = f"{_RULES}/{segment(name)}/test"
         return await self._call(HttpCall("POST", path, messages.NotificationTestSent))

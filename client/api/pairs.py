@@ -55,6 +55,7 @@ class LoopPair(Pair):
         self._loop = current_loop()
         self._own = None if self._loop is None else ProxyTarget(client)
         self._pid = os.getpid()
+        # A forked child lacks its parent's threads, so it needs a background loop of its own.
         self._background = PerProcess(lambda: _background_target(client))
         self.is_worker = is_worker
         if is_worker:
@@ -133,6 +134,8 @@ class _ThreadedClient(Client):
 def shared_pair(settings: ConnectionSettings, **options: Any) -> Pair:
     """Return clients for the whole process. Closing them, as `with` would, does nothing."""
 
+    # All threads share these clients, so one user's `with` block must not close them for the
+    # others.
     async def keep_open() -> None:
         """Each event loop closes its own connections when it ends."""
 

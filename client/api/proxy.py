@@ -30,6 +30,7 @@ _METHODS = [
     (name, inspect.isasyncgenfunction(method))
     for name, method in inspect.getmembers(Client)
     if inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method)
+    # A handler must not close the client that it shares with its worker.
     if name != "close" and not name.startswith("__")
 ]
 """The name of each method that may make requests, and whether it is an iterator."""
@@ -112,6 +113,7 @@ class ProxyTarget:
         member = getattr(self.client, target)
         value = member(*args, **kwargs) if callable(member) else member
         if isinstance(value, AsyncGenerator):
+            # A generator cannot pass through a pipe, so the caller gets a number for it.
             self._iterators[number := next(self._numbers)] = value
             return number
         return await value if inspect.iscoroutine(value) else value
@@ -169,6 +171,7 @@ class _Attributes:
         self._perform = perform
 
     def __getattr__(self, name: str) -> Any:
+        # Probes of `copy`, `pickle` and the like must not become requests to the worker.
         if name.startswith("__"):
             raise AttributeError(name)
         return self._perform(Request("call", name))

@@ -90,6 +90,7 @@ def warn_of_queue(
         subject = "" if kind == "limit" else queue, cause
         if _is_served_here(queue, cause):
             continue
+        # A later release may send kinds that this one does not know.
         if kind in _WARNINGS and subject not in _warned and len(_warned) < _MAX_WARNINGS:
             _warned.add(subject)
             log = logging.getLogger("timeball.client")
@@ -99,6 +100,7 @@ def warn_of_queue(
             place = origin or ("" if Path(file).parent.name == "asyncio" else f"{file}:{line}")
             details = {"queue": queue, "name": name, "place": place and f"{place}: "}
             text = "%(place)s" + _WARNINGS[kind]
+            # A node adds "alike NAME" if a worker has the task under another import name.
             for other in (x for x in causes if kind == "task" and x.startswith("alike ")):
                 text = "%(place)s" + _IMPORTED_DIFFERENTLY
                 details["alike"] = other.partition(" ")[2]
@@ -290,6 +292,7 @@ class QueueCalls(BaseClient):
         self, declarations: messages.QueueDeclarations
     ) -> list[messages.DeclarationResult]:
         """Declare the limits in a program's code, as workers do for `App.queue` and `App.limit`."""
+        # Older releases reject `versions`, so it is dropped if a node does not know it.
         return await without_unknown(self._declare_queues, declarations, "versions")
 
     async def _declare_queues(
@@ -308,6 +311,7 @@ class QueueCalls(BaseClient):
             if error.errors != [messages.FieldError("limits", "unknown field")]:
                 raise
         detail = "it is not applied until all nodes run release 0.15 or later"
+        # That node lacks only named limits, so the queues are declared again without them.
         refused = refusals(replace(declarations, queues=()), detail)
         return await self.declare_queues(replace(declarations, limits=UNSET)) + refused
 

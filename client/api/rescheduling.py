@@ -64,6 +64,7 @@ class RescheduleCalls(BulkCalls, TimetableCalls):
             when = await self._before_expiry(waiting, when)
         if await self._set_time(waiting, when):
             return True
+        # The refusal does not say why. If the job still waits, it is for a retry or is suspended.
         if (started := await self._waiting(job_id)) is None:
             return False
         sooner = "run_now() after a snooze, or end_sleep()" if started.waiting_for else "run_now()"
@@ -86,8 +87,10 @@ class RescheduleCalls(BulkCalls, TimetableCalls):
         """
         if (waiting := await self._waiting(job_id)) is None:
             return False
+        # A new time would put it behind the other due jobs.
         if waiting.due and not waiting.paused:
             return True
+        # An update comes first, because, unlike `_make_due`, it needs no role `operate`.
         if not (waiting.attempts or waiting.origin or waiting.paused):
             with suppress(PermissionDenied):  # an update needs `submit`, which an operator may lack
                 if await self._set_time(waiting, _NOW):

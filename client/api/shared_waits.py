@@ -64,6 +64,7 @@ class SharedWaits:
     async def wait(self, target: WaitTarget, until_ms: int, check: Check) -> Wait:
         """Return when the wait is released, at `until_ms`, or after a freeze."""
         wait = Wait(target, self._signal(), self._now_ms() < self._unshared_until_ms)
+        # After a failed check, a wait is released at once, so that its caller polls by itself.
         if wait.is_released:
             return wait
         try:
@@ -111,6 +112,8 @@ class SharedWaits:
 
     def _pause_ms(self) -> int:
         """Return the time until the next check."""
+        # The pause grows with age, so a short job is noticed soon and a long one costs few
+        # requests.
         by_age_ms = min((self._checked_ms - self._joined_ms) // _AGE_FRACTION, _MAX_PAUSE_MS)
         pause_ms = max(_MIN_PAUSE_MS, by_age_ms, self._unfinished // _WAITS_PER_MS)
         return self._checked_ms + pause_ms - self._now_ms()

@@ -291,6 +291,7 @@ class StoreCalls(BaseClient):
         field, size = found.largest
         if size > MAX_STORED_BYTES:
             raise errors.TooLarge.at(field, f"{size} bytes; a value has at most {MAX_STORED_BYTES}")
+        # Nothing is large and all references were checked recently, so the store is not contacted.
         if not (size or checks_again) and all(map(self._is_recent, found.objects)):
             barrier = min((self._checks[one].barrier for one in found.objects), default=None)
             return _Moved(None if changed == fields else changed, barrier, {})

@@ -67,6 +67,8 @@ class TaskCalls(QueueWarnings):
         body = encode_request(messages.NewTaskJob(args=args, **options))
         path = f"/v1/tasks/{segment(task)}/jobs"
         created = await self._create(path, messages.JobCreated, body, request_id)
+        # The node has chosen the queue from the task's declaration, and its response omits the
+        # name.
         if created.queue_lacks and (queue := options.get("queue") or await self._queue_of(task)):
             self._warn_of(queue, created.queue_lacks)
         return created

@@ -46,6 +46,7 @@ def _warn_of_dropped_options(name: str, payload: Any, given: Mapping[str, Any]) 
 
 def _log_new_warnings(request: messages.Request, texts: Sequence[str]) -> None:
     """Log the warnings of a response, except those that were given before the request was sent."""
+    # The client applies the same checks as a node when it encodes a request.
     log_warnings([text for text in texts if text not in warnings_for(request)])
 
 
@@ -251,6 +252,7 @@ class TimetableCalls(JobCalls, QueueWarnings):
         `Conflict` if the job is cancelled or not recurring.
         """
         path = f"/v1/jobs/{job_segment(job_id)}/trigger"
+        # Each trigger adds a run, so it goes as a create, whose repeat every release recognises.
         return await self._create(path, messages.JobTriggered, None, request_id)
 
     @facts.changes()

@@ -66,6 +66,7 @@ class VersionCalls(StoreCalls):
             Conflict: The execution has ended, or is not pinned.
         """
         body = encode_request(messages.RunsMove(to=to, version=version, execution_id=execution_id))
+        # A repeat finds the runs pinned to `to` already, so it needs no request id.
         path = "/v1/versions/move"
         repeat = Repeat.ALWAYS_SAFE
         return await self._call(HttpCall("POST", path, messages.RunsMoved, body, repeat=repeat))

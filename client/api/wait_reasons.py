@@ -48,6 +48,7 @@ def with_reason(text: str, reason: WaitReason | None) -> str:
 
 def log_if_fault(execution_id: str, reason: WaitReason | None) -> None:
     """Log a cause that does not end by itself, such as a task that no worker has."""
+    # A lesser severity is an ordinary delay, or a wait that an operator has asked for.
     if reason is not None and reason.severity == "critical":
         logging.getLogger("timeball.client").warning(
             "still waiting for execution %s. %s", execution_id, _advice(reason)

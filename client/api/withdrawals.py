@@ -55,6 +55,7 @@ class _Backlog:
     async def repeat(self, request_id: str, withdraw: Withdraw) -> None:
         """Add a withdrawal. Send them all until none is left, unless another caller does."""
         self._repeats[request_id] = _REPEATS
+        # One sender serves all, so an outage does not leave a request or a thread for each claim.
         while self._repeats and self._sending.acquire(blocking=False):
             try:
                 request_ids = list(self._repeats)

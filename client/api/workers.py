@@ -83,6 +83,8 @@ class WorkerCalls(BaseClient):
     ) -> messages.Cancellations:
         """Wait for leases of a worker to be cancelled after a log index. `Worker` does this."""
         wait_ms = duration_ms(wait_ms, "wait_ms")
+        # `wait_ms` is given twice: the query tells the node, and the call tells the retry loop how
+        # long the node may hold the request.
         path = f"/v1/workers/{segment(name)}/cancellations"
         call = read_call(path, messages.Cancellations, {"after": after, "wait_ms": wait_ms})
         return await self._call(call._replace(wait_ms=wait_ms))

@@ -105,6 +105,7 @@ class WorkflowCalls(ExecutionCalls, QueueWarnings):
             )
             view = await get()
             dead = {name: one for name, one in view.steps.items() if one.state == "dead"}
+            # `step_counts` covers the whole workflow, so it shows dead steps beyond `max_steps`.
             if len(dead) < view.step_counts.get("dead", 0):
                 dead = (await get(state="dead")).steps
             ordered = dead | {name: one for name, one in view.steps.items() if name not in dead}
@@ -163,6 +164,7 @@ class WorkflowCalls(ExecutionCalls, QueueWarnings):
             _path(workflow_id),
             messages.WaitTarget(workflow_id=workflow_id),
             messages.WorkflowSummary,
+            # A poll needs only the state, and a workflow may have thousands of steps.
             {"limit": 0},
             lambda summary: summary.state != "running",
             wait_ms,
@@ -227,6 +229,7 @@ def encode_steps(steps: Mapping[str, NewStep]) -> dict[str, msgspec.Raw]:
             f"steps must map names to NewStep objects, got {type(steps).__name__}; for a Workflow, "
             "call its submit method"
         )
+    # Each step is encoded alone, so that an error can name it.
     encoded = {}
     for name, step in steps.items():
         try:

@@ -67,6 +67,7 @@ class LazyGroup(click.Group):
         for name in names:
             if name not in LISTED and (other := self.get_command(ctx, name)) and not other.hidden:
                 sections.setdefault("Other commands", {})[name] = other.get_short_help_str()
+        # Click aligns each section by itself, so the names are padded to one width.
         width = max(map(len, names))
         for title, summaries in sections.items():
             with formatter.section(title):
@@ -119,6 +120,7 @@ def _with_whole_summaries(command: click.Command) -> click.Command:
 
 def _explain_option(error: click.NoSuchOption) -> click.UsageError:
     group = error.ctx and error.ctx.command
+    # A group that also runs alone, such as `cluster`, has options of its own.
     if not isinstance(group, click.Group) or group.invoke_without_command:
         return error
     return click.UsageError(
@@ -157,6 +159,7 @@ def _placeholder(name: str, reason: str, short_help: str) -> click.Command:
     def fail() -> None:
         raise NotInstalled(f"`timeball {name}` {reason}")
 
+    # It accepts any arguments, or click would report an unknown option instead of the reason.
     return click.Command(
         name,
         callback=fail,

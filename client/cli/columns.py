@@ -69,6 +69,7 @@ def fit(columns: Sequence[Column], width: int, optional: Sequence[str]) -> list[
     for candidates, comfortably in ((empty + minor, True), (others, False)):
         for column in candidates:
             needed = [each.needs(comfortably=comfortably) for each in kept]
+            # A column may be a candidate twice, as when it is both empty and optional.
             if excess(needed) > 0 and column in kept and len(kept) > 1:
                 kept.remove(column)
     widths = [column.needs(comfortably=False) for column in kept]
@@ -97,10 +98,12 @@ def _with_short_times(cells: list[str]) -> list[str]:
 
 def clip(text: str, width: int, *, keep_end: bool = False) -> str:
     """Escape text, and cut it to `width` terminal columns."""
+    # Escapes take more columns than their characters, so this comes before the measuring.
     text = printable(text)
     if display_width(text) <= width:
         return text
     text = (text[::-1] if keep_end else text)[:width]
+    # The ellipsis needs one column, and a wide character takes two.
     while text and display_width(text) >= width:
         text = text[:-1]
     return f"…{text[::-1]}" if keep_end else f"{text}…"

@@ -76,6 +76,7 @@ def create(
     """Create an API key and print it once. Only the key goes to standard output."""
     options = scope | expires
     created = cli.call(lambda client: client.create_api_key(name, roles, **options))
+    # Scripts capture the key with `$(...)`, so everything else goes to standard error.
     cli.show(created, lambda _: str(created.key))
     if not cli.as_json:
         output.note(f"{_format_details(created)}\n{_SHOWN_ONCE}")

@@ -39,6 +39,7 @@ def audit() -> None:
 @with_reading_client
 def list_entries(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """List audit entries, newest first."""
+    # A reversed range matches nothing, which would look as if nothing had happened.
     require_order(filters["at_after"], filters["at_before"])
     cli.show(cli.collect(Client.audit_log, limit, **filters), _table)
 

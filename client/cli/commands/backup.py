@@ -112,6 +112,8 @@ def _cleaning_up_on_signals() -> Iterator[None]:
         for number in fatal:
             signal.signal(number, signal.SIG_DFL)
         if received:
+            # The parent process then sees that the signal has ended this one, as without the
+            # handler.
             signal.raise_signal(received[0])
 
 
@@ -135,6 +137,8 @@ def _to_standard_output(cli: CliContext, archive: bool | None) -> None:
         f"wrote {info.jobs:,} jobs to standard output (verified), {_source(info)}\n"
         "It counts as the last backup once you run `timeball cluster confirm-backup`."
     )
+    # Standard output has the backup, so even JSON goes to standard error. Nothing is confirmed,
+    # because a later command of the pipeline may still fail.
     output.note(output.as_json(info) if cli.as_json else text)
 
 

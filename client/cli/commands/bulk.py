@@ -78,6 +78,7 @@ def run_bulk(
     )
     for warning in preview.warnings:
         output.warn(warning)
+    # The cause may be a task's name without its app's prefix, which matches nothing.
     if not preview.matched:
         warn_of_short_tasks(cli, [filters.get("task")])
     verb, done = _VERBS[action]
@@ -127,6 +128,7 @@ def _follow(cli: CliContext, bulk_id: str) -> None:
 def _progress(action: BulkAction) -> str:
     if action.expected is None or action.state == "finished":
         return str(action.matched)
+    # `expected` is the count of an earlier preview, which the action may exceed.
     return f"{action.matched} of {max(action.expected, action.matched)}"
 
 

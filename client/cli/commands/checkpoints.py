@@ -119,6 +119,7 @@ def _message_options(command: Callable[..., None]) -> Callable[..., None]:
         click.argument("name"),
         click.argument("execution"),
     ):
+        # Decorators apply from the bottom up, so the list is in reverse order.
         command = decorate(command)
     return command
 
@@ -199,6 +200,8 @@ def ask(cli: CliContext, /, wait_ms: int | None, **options: Any) -> None:
         view = await client.wait_for_reply(sent.execution_id, sent.message_id, wait_ms=limit_ms)
         if view.status == "pending":
             text = str(ReplyTimeout(view.execution_id, view.message_id))
+            # The library's advice names a keyword argument, and a user of the command needs the
+            # option.
             raise click.ClickException(text.replace("message_id=", "--message-id "))
         if view.status != "replied":
             raise click.ClickException(printable(str(RequestFailed(view))))
@@ -281,5 +284,6 @@ def _format_entry(entry: StreamEntry, as_json: bool, is_mid_line: bool) -> str:
         return f"\n[discard: only the first {entry.discard.keep} items count]\n"
     # Bytes and dates also travel as strings, with a hint of their type.
     if isinstance(value, str) and all(str(hint[0]).startswith(surrogates.HINT) for hint in hints):
+        # Lines and tabs stay, but a task's text must not move the terminal's cursor.
         return re.sub(r"[^\n\t]+", lambda part: printable(part[0]), value)
     return ("\n" if is_mid_line else "") + printable(output.compact(value)) + "\n"

@@ -69,9 +69,11 @@ def status(cli: CliContext, /, digest: bool, **read_options: Any) -> None:
 
 def _show_status(cli: CliContext, digest: bool, read_options: dict[str, Any]) -> None:
     view = cli.call(lambda client: client.cluster(digest=digest, **read_options))
+    # The requests below try the nodes in the order of `urls`, so those that are cut off go last.
     cut_off = {node.http_url for node in view.nodes if not node.connected}
     urls = tuple(sorted(cli.connection.urls, key=cut_off.__contains__))  # its counts are stale
     cli = cli._replace(connection=dataclasses.replace(cli.connection, urls=urls))
+    # `brief` has a short timeout, so that the status still appears soon during an outage.
     counts = _leader_counts(cli.brief, view, read_options)
     cli.show(view, lambda _: _text(_with_progress(cli.brief, view), counts))
     full = [  # a follower's own view does not know them
@@ -215,6 +217,7 @@ def _memory_text(view: ClusterView) -> str | None:
 
 
 def _backup_text(view: ClusterView) -> str | None:
+    # It is absent if the key may not read the whole cluster, which is not the same as no backup.
     if (age_ms := view.last_backup_age_ms) is UNSET:
         return None
     return "none recorded" if age_ms is None else f"{timedelta(seconds=age_ms // 1000)} ago"
@@ -274,6 +277,7 @@ def _nodes_table(node: NodeView) -> output.Row:
 def _queues_table(queue: QueueView | QueueDetails) -> output.Row:
     return {
         "queue": queue.name,
+        # `scheduled` includes the suspended executions, which have their own column.
         "waiting": queue.scheduled - queue.suspended,
         "due": queue.ready,
         "running": queue.leased,

@@ -179,6 +179,7 @@ def purge(cli: CliContext, /, execution_ids: tuple[str, ...], **options: Any) ->
 
 
 def _show_results(cli: CliContext, responses: Sequence[Replayed | Purged], done: str) -> None:
+    # Only a replay has a `refusal`. It explains a "not_dead" for a step or an unknown checkpoint.
     rows = [(one.execution_id, getattr(one, "refusal", "") or one.status) for one in responses]
     cli.show(responses, lambda _: output.table(["execution", "status"], rows))
     refused = sum(response.status != done for response in responses)
@@ -205,11 +206,13 @@ def _change_matches(
 
     Selecting everything requires an explicit --all.
     """
+    # The client takes no filters for all dead letters, so a forgotten one must not purge them all.
     if bool(filters) is everything:
         raise click.UsageError(
             "select dead letters in exactly one way: execution ids, filters such as --queue, or "
             "--all"
         )
+    # A task's name without its app's prefix would silently match nothing.
     warn_of_short_tasks(cli, [filters.get("task")])
     if not yes:
         total = cli.call(lambda client: _count(client, filters))

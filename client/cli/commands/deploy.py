@@ -101,6 +101,7 @@ def check(
     It lists the declarations that would change, and the pending jobs that this code could not run.
     It changes nothing in the cluster, and needs only the role `read`.
     """
+    # Options that are not given are left out, so that the defaults of `ReplayOptions` apply.
     if (sampling := only_given(sampling)) and not replay:
         raise click.UsageError("--sample, --sample-time and --show-sensitive require --replay")
     with exit_on_error(WorkerStartError), redirect_stdout(sys.stderr):  # the modules may print

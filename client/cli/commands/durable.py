@@ -43,6 +43,7 @@ def _misuse(error: click.UsageError) -> click.UsageError:
     """End the script with this error. Outside a script, return it."""
     if (inherited := channel.inherited_channel()) is not None:
         inherited.close()
+        # The text may quote an argument that is not UTF-8, which could not be encoded as it is.
         _ask(channel.Misuse(error.format_message().encode(errors="backslashreplace").decode()))
     return error
 
@@ -221,6 +222,8 @@ def _run(command: Sequence[str], key: str) -> Finished:
     """Run a checkpoint's command, with the exit codes of a shell."""
     environment = {**os.environ, channel.KEY_VARIABLE: key}
     try:
+        # The command keeps the script's descriptors, the channel among them. A durable call inside
+        # it can then report its misuse.
         child = subprocess.Popen(command, stdout=subprocess.PIPE, env=environment, close_fds=False)
     except OSError as error:
         click.echo(f"cannot run {command[0]!r}: {error.strerror}", err=True)
@@ -231,6 +234,7 @@ def _run(command: Sequence[str], key: str) -> Finished:
         # The rest is read and dropped, so that the command can finish and give its exit code.
         while child.stdout.read(_READ_BYTES):
             pass
+    # A negative code is the signal that killed it, which a shell reports as 128 plus its number.
     if code := child.returncode:
         return Finished(code if code > 0 else 128 - code, output)
     if len(output) > MAX_PAYLOAD_BYTES:
@@ -244,6 +248,7 @@ def _run(command: Sequence[str], key: str) -> Finished:
 def _kill_script() -> NoReturn:
     """The worker is gone or has ended the script, which must not get past an unfinished call."""
     with suppress(OSError):
+        # The worker starts each script in a new session, whose id is that of the script's group.
         if (session := os.getsid(0)) != os.getpgrp():  # as under `timeout`, or with `set -m`
             os.killpg(session, signal.SIGKILL)
     os.killpg(0, signal.SIGKILL)

@@ -49,6 +49,7 @@ def erase(
     if dry_run or not yes:
         found = cli.call(lambda client: client.erase_jobs(*ids, dry_run=True, **filters))
         if dry_run or not found.erased:
+            # A real erase that finds only unfinished matches must still exit with 1.
             _report(cli, found, "would be erased", filters, fails=not dry_run)
             return
         output.note(_format(found, "would be erased"))
@@ -60,6 +61,7 @@ def erase(
 def _report(
     cli: CliContext, erasure: Erasure, verb: str, filters: dict[str, Any], *, fails: bool
 ) -> None:
+    # The cause may be a task's name without its app's prefix, which matches nothing.
     if not erasure.erased:
         warn_of_short_tasks(cli, [filters.get("task")])
     cli.show(erasure, lambda _: _format(erasure, verb))

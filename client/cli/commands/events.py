@@ -67,4 +67,5 @@ def _line(event: Event) -> str:
         event.reason,
     ]
     parts = [event.at, event.id, event.queue, subject, event.type, *filter(None, notes)]
+    # Workers and callers choose these texts, which must not move the cursor or forge a line.
     return "  ".join(printable(part) for part in parts)

@@ -82,6 +82,7 @@ def get(cli: CliContext, /, execution_id: str, show_sensitive: bool, **read_opti
 @with_client
 def wait(cli: CliContext, /, execution_id: str, wait_ms: int | None) -> None:
     """Wait for an execution to end, and show it. Exits with 1 unless it succeeded."""
+    # `MAX_DELAY_MS` is a century, which stands for a wait without a limit.
     limit_ms = MAX_DELAY_MS if wait_ms is None else wait_ms
     view = cli.call(lambda client: client.wait(execution_id, wait_ms=limit_ms))
     cli.show(view, lambda _: _format_details(view, None))
@@ -98,6 +99,7 @@ def wait(cli: CliContext, /, execution_id: str, wait_ms: int | None) -> None:
 def logs(cli: CliContext, /, execution_id: str, attempt: int | None, **read_options: Any) -> None:
     """Show what an execution's attempts printed or logged. Control characters are escaped."""
     view = cli.call(lambda client: client.execution(execution_id, **read_options))
+    # `view.attempts` has one item for each lease, so an attempt that was resumed has several.
     attempts = [one for one in view.attempts if attempt in (None, attempt_number(one))]
     if attempt is not None and not attempts:
         kept = ", ".join(dict.fromkeys(str(attempt_number(one)) for one in view.attempts)) or "none"
@@ -216,6 +218,7 @@ def _backtrace(view: ExecutionView) -> list[str]:
 
 
 def _due_at(view: ExecutionView) -> str | None:
+    # A wait without a timeout has only a placeholder far in the future as its due time.
     waits_for_ever = view.waiting_for and not any(one.until_at for one in view.waiting_for)
     return None if waits_for_ever else view.due_at
 

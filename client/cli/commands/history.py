@@ -72,6 +72,7 @@ def search(cli: CliContext, /, limit: int, max_ms: int, cursor: str | None, **fi
 
     Without a QUERY, add `--state any` to include the executions that wait or run.
     """
+    # A reversed range matches nothing, which would look as if nothing had happened.
     require_order(filters["finished_after"], filters["finished_before"])
     found: list[FoundExecution] = []
 
@@ -88,12 +89,15 @@ def search(cli: CliContext, /, limit: int, max_ms: int, cursor: str | None, **fi
                 warned = True
                 output.warn(f"some executions may be missing: {page.history.detail}")
             after = page.cursor
+            # A page may be short or empty and still have a cursor, so only the cursor shows the
+            # end.
             if after is None or len(found) >= limit or time.monotonic() >= ends_s:
                 return page
 
     last = cli.call(read_pages)
     cli.show(found, _found_table)
     if not found:
+        # The cause may be a task's name without its app's prefix, which matches nothing.
         warn_of_short_tasks(cli, [filters["task"]])
         if last.suggestion:
             output.note(f"Did you mean: {printable(shlex.quote(last.suggestion))}")
