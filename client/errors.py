@@ -39,6 +39,7 @@ from timeball.client.messages import FieldError, Problem, WriteOutcome
 
 PROBLEM_PREFIX = "urn:timeball:problem:"
 INBOX_FULL = "inbox_full"
+# A write has relied on the object store from before an erase, so its sender must upload again.
 STORE_CHANGED = "store_changed"
 
 
@@ -81,6 +82,7 @@ class TimeballError(Exception):
         self.job_id = job_id
         self.replaced_by = ""
         self.reason = reason
+        # A class may have several statuses, such as 429 and 503 for `Overloaded`.
         self.http_status = status if status is not None else self.status
 
     @classmethod
@@ -175,6 +177,7 @@ class MethodNotAllowed(TimeballError):
     def among(cls, method: str, allowed: Iterable[str]) -> MethodNotAllowed:
         """Create the error for a path that supports only the `allowed` methods."""
         allow = ", ".join(sorted(allowed))
+        # The method comes from the request, so its length is bounded before it is echoed.
         error = cls(f"method {method[:40]} is not allowed on this path; allowed: {allow}")
         error.allow = allow
         return error
@@ -326,6 +329,7 @@ class OutcomeUnknown(TimeballError):
 class InternalError(TimeballError):
     """An unexpected error in the node; see its log."""
 
+    # The error may have come after the write was committed.
     outcome = "unknown"
 
 

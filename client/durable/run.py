@@ -123,6 +123,7 @@ class DurableRun:
             call.series = self.scopes.series.get(call.scoped_name, "")
         warn_if_sensitive(self._context, "name", call.scoped_name, call.scoped_name)
         call.pinned_to = self._pinned_to
+        # `run.sync.first` collects async calls in a plain function, and checks the form itself.
         if blocking or not COLLECTING.get():
             self._check_form(method, blocking)
         self._call_runner.admit(call, blocking)
@@ -242,6 +243,7 @@ class DurableRun:
 
     async def before_change(self, blocking: bool) -> None:
         """Return if the task may make an enqueue or another change that is not in its log."""
+        # The change may be a reaction to a cancelled transaction that has in fact committed.
         if self._call_runner.transactions.unfinished and self._interruptions.has_unqueued:
             await self._call_runner.transactions.until_resolved(blocking or not current_loop())
         if not (self._decision.is_made or self._decision.has_ended):
@@ -268,6 +270,8 @@ class DurableRun:
 
     def key_of(self, name: str) -> str:
         """Return the idempotency key of a checkpoint."""
+        # `ErrorWriter.mark_tried` writes a marker only for calls whose key may
+        # have reached a provider.
         self._call_runner.errors.used_keys.add(name)
         return self._table.key_of(name)
 
@@ -298,6 +302,8 @@ class DurableRun:
         except InvalidRequest as error:
             self._decision.fail(f"the value of restart cannot be stored: {error}")
         warn_if_sensitive(self._context, "restart", "", stored)
+        # Unread messages survive a restart, so those that a stored receive has taken but the task
+        # has not seen go back first.
         self._interruptions.queue_withdrawals()
         self.suspend(self._decision.report(restart=True, value=stored))
         raise Suspended("the execution restarts")
@@ -360,6 +366,7 @@ class DurableRun:
         if (decided := self._decision.raised_error) is None:
             return error
         _REPORTING.set(self._decision)
+        # A task may catch the decided error and raise another, which could have other retry rules.
         hides_it = isinstance(error, Exception | asyncio.CancelledError)
         return decided if hides_it and original_error(error) is not decided else error
 
@@ -411,6 +418,7 @@ class DurableRun:
         if self.suspension is None:
             if isinstance(outcome, BaseException):
                 outcome = self.error_to_report(outcome)
+            # Every retry would replay a stored error, so the job fails at once instead.
             if futile := self._call_runner.raised.futile_retry(outcome):
                 return futile
             is_failure = isinstance(outcome, Exception | asyncio.CancelledError)
@@ -435,6 +443,8 @@ class DurableRun:
 
     def _end_cleanup(self) -> None:
         if self._call_runner.cleanup.has_begun and not self._context.must_stop:
+            # The cluster ends a cancelled execution on this report, rather than
+            # on a result or an error.
             self.suspend(self._decision.report(cleaned_up=True))
 
     def rewind(self) -> None:

@@ -229,6 +229,7 @@ def forget(connection: Connection, *, older_than_s: int) -> int:
     with _upkeep(connection, "forget") as lookup:
         lookup.execute(_HAS_TRANSACTIONS)
         statements = _FORGET if lookup.fetchall() else _FORGET[:-1]
+        # Each statement has its own cursor, because the counts are read only after the block.
         cursors = [connection.cursor() for _ in statements]
         for cursor, statement in zip(cursors, statements, strict=True):
             cursor.execute(statement, (older_than_s,))
@@ -257,6 +258,8 @@ def _transaction(connection: Connection, name: str) -> Iterator[Any]:
         cursor = connection.cursor()
         try:
             with _no_commit(connection) if outermost else nullcontext():
+                # The savepoint marks this transaction, so that `_RELEASE` notices
+                # if the block has ended it.
                 cursor.execute(_SAVEPOINT)
                 yield cursor
                 with _explained(name):
@@ -264,6 +267,8 @@ def _transaction(connection: Connection, name: str) -> Iterator[Any]:
         except BaseException:
             if outermost:
                 connection.rollback()
+            # A nested block undoes only its own writes.
+            # ROLLBACK TO keeps the savepoint, which would hide the outer block's of the same name.
             else:
                 cursor.execute(_UNDO)
                 cursor.execute(_RELEASE)
@@ -314,6 +319,7 @@ def _exclusive(connection: Connection | AsyncConnection, name: str) -> Iterator[
     except RuntimeError:  # no event loop
         task = None
     me = (threading.get_ident(), task)
+    # `setdefault` checks and reserves in one step, so two threads cannot both become the owner.
     owner = _owners.setdefault(id(connection), me)
     # The tuple of a nested block equals its owner's, but only the outermost one's is identical.
     if owner != me:

@@ -43,6 +43,7 @@ TABLES = (
 )
 """The statements that create the tables, for use in a migration. `at` is in epoch seconds."""
 
+# An equal token passes, so a lease can write repeatedly. Each write renews `at` for `forget`.
 _FENCE = """
     INSERT INTO timeball_fences (resource, token) VALUES (?, ?)
     ON CONFLICT (resource) DO UPDATE SET token = excluded.token, at = excluded.at
@@ -85,6 +86,8 @@ def fenced(connection: sqlite3.Connection, resource: str, token: int) -> Iterato
             # An early commit is still fenced, so it may pass. Only the writes after it are not.
             with _guard(connection, resource, may_commit=True):
                 yield
+    # The lock was lost with the transaction.
+    # If a newer holder has written since, that matters more to the caller than the mistake.
     except _TransactionEnded as ended:
         with suppress(sqlite3.OperationalError):  # interrupted as well, if a cursor is still open
             if connection.execute(_NEWER, (resource, token)).fetchall():
@@ -142,6 +145,8 @@ def _guard(connection: sqlite3.Connection, name: str, *, may_commit: bool) -> It
         if connection.in_transaction:
             allowed = may_commit or not _starts_with(sql, "COMMIT", "END")
         else:
+            # Outside the transaction the lock is gone, so any write, or a new
+            # BEGIN, would be unfenced.
             allowed = _starts_with(sql, "SELECT")
         if not allowed:
             refused = True
@@ -156,6 +161,7 @@ def _guard(connection: sqlite3.Connection, name: str, *, may_commit: bool) -> It
         raise
     finally:
         connection.set_trace_callback(None)
+    # The block may have swallowed the error of an interrupted statement.
     if refused or not connection.in_transaction:
         raise _TransactionEnded(name)
 
@@ -179,6 +185,7 @@ def _transaction(connection: sqlite3.Connection) -> Iterator[None]:
         yield
         connection.execute("COMMIT")
     except BaseException:
+        # SQLite rolls back by itself after some errors, and a further ROLLBACK would raise.
         if connection.in_transaction:
             connection.execute("ROLLBACK")
         raise

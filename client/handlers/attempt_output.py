@@ -51,6 +51,7 @@ class AttemptOutput(Tail):
     """The bounded output of an attempt. A command's is stored whatever the outcome."""
 
     def __init__(self, *, of_command: bool = False) -> None:
+        # The marker of a cut must fit within the limit too.
         super().__init__(MAX_ATTEMPT_OUTPUT - len(_CUT.encode()))
         # The reporter applies `keep_logs` only to the other outputs, which hold log records.
         self.of_command = of_command
@@ -85,6 +86,7 @@ class ForwardedOutput(AttemptOutput):
 
     def replace(self, old: bytes, new: bytes) -> None:
         """Pass the end of both on."""
+        # The worker keeps no more than this, so the rest need not cross the pipe.
         self._forward(new[-MAX_ATTEMPT_OUTPUT:], old[-MAX_ATTEMPT_OUTPUT:])
 
 
@@ -121,6 +123,7 @@ def _encode(value: object) -> bytes:
 
 
 def _check(value: Any, depth: int) -> None:
+    # MessagePack has these numbers, but JSON, in which the API shows progress too, does not.
     if isinstance(value, float) and not math.isfinite(value):
         raise ValueError(f"progress contains {value}, which is not a finite number")
     if isinstance(value, dict | list):

@@ -84,10 +84,12 @@ class BatchSearch(Generic[T]):
         """Take back the jobs that a call has left open, and return those of the next, if any."""
         middle = (len(undecided) + 1) // 2
         self._parts = [x for x in (undecided[:middle], undecided[middle:], *self._parts) if x]
+        # The stakes never fall, because the jobs that raised them may still be waiting.
         if stakes is Stakes.ONLY_ATTEMPT and self._stakes < stakes:
             self._probes = _LATER_PROBES
             self._halves_to_end = len(undecided) <= _MAX_ALWAYS_HALVED
         self._stakes = max(self._stakes, stakes)
+        # A timeout or a 500 may come from a bad item, so it does not prove an outage.
         self._halves_to_end |= not diagnosis.is_turned_away
         self._failures = self._failures + 1 if self._may_be_outage(diagnosis) else 0
         if not self._failures:
@@ -115,6 +117,8 @@ class BatchSearch(Generic[T]):
         """Each probe comes from another section, because bad items are often adjacent."""
         jobs = self.waiting()
         start, end = (len(jobs) * each // self._probes for each in (number, number + 1))
+        # Callers seed this with a lease's token, so a retry probes other items
+        # and a test is repeatable.
         probe = Random(self._seed + len(jobs)).choice(jobs[start : max(end, start + 1)])
         self._parts = [[job for job in part if job is not probe] for part in self._parts]
         return probe

@@ -67,6 +67,7 @@ class _Ended(NamedTuple):
 
 def call_delivery(first: Delivery) -> Delivery:
     """Return the delivery of a call, which has the ids of its first job and no arguments."""
+    # The call stands for all of its jobs, so it must not show the first one's arguments or table.
     return replace(first, payload={"task": first.task, "args": {}}, step=None, durable=None)
 
 
@@ -95,6 +96,7 @@ def diagnose(call: ExecutionContext, ended: object) -> Diagnosis:
         return Diagnosis(wait_ms=ended.delay_ms)
     failure = failed(ended, call)
     error = original_error(ended)
+    # Only the handler's process had the real error, so its diagnosis is the better one.
     if isinstance(error, RemoteError) and DIAGNOSIS_NOTE in call.notes:
         return noted
     is_final = is_never_retried(ended, call)
@@ -104,6 +106,7 @@ def diagnose(call: ExecutionContext, ended: object) -> Diagnosis:
         return Diagnosis(wait_ms=failure.retry_after_ms)
     if service_errors.is_throttled(error):
         return Diagnosis(wait_ms=service_errors.as_pause(None) // timedelta(milliseconds=1))
+    # Such an error says nothing against the service, so the batch is halved without probes.
     if call.must_stop or is_non_retryable(error) or _is_about_data(error):
         return Diagnosis()
     if service_errors.is_unavailable(error):
@@ -125,6 +128,7 @@ def snooze_if_told_to_wait(error: BaseException, job: ExecutionContext) -> BaseE
         (delay_ms := requested_delay_ms(error))
         and job.delivery.due_ms - job.delivery.nominal_ms < _MAX_THROTTLED_MS
         and all(map(service_errors.is_throttled, leaves(error)))
+        # `RetryLater` is the task's own request, which is documented to use an attempt.
         and not (is_only(error, RetryLater) or is_never_retried(error, job))
     ):
         return Snooze(delay_ms=min(delay_ms, MAX_DELAY_MS))
@@ -137,6 +141,7 @@ def _is_about_data(error: BaseException) -> bool:
         return all(map(_is_about_data, error.exceptions))
     return (
         type(error) in (ValueError, TypeError, MixedBatch)
+        # Classes are matched by name, so that no driver or library has to be imported.
         or any(base.__name__ in _DATA_ERRORS for base in type(error).__mro__)
         or service_errors.rejects_content(error)
     )
@@ -204,6 +209,7 @@ def _handle_in_process(
         call.notes[DIAGNOSIS_NOTE] = diagnose(call, error)
         raise
     finally:
+        # The notes are pickled for the worker, which cannot take contexts or raw errors.
         del call.notes[BATCH_NOTE]
         outcomes: Outcomes = call.notes.pop(OUTCOMES_NOTE, {})
         ended = {x.token: _ended(x, outcomes[x.token]) for x in jobs if x.token in outcomes}

@@ -113,6 +113,8 @@ class Signal:
 
     def is_set(self) -> bool:
         """Return whether the signal is set."""
+        # The worker must know whether the handler saw a loss, and may have ended
+        # early; see `is_void`.
         if is_set := self._is_set:
             self._was_seen = True
         return is_set
@@ -262,6 +264,7 @@ class _WorkerSide(HasDurable):
         if self.durable is None:
             create = self._access().durable
             assert create is not None
+            # Threads may get here at once. One run wins, and the others are dropped unused.
             created = create(cast("ExecutionContext", self))
             with _lock:
                 self.durable = self.durable or created
@@ -288,6 +291,7 @@ class _WorkerSide(HasDurable):
 
     def _follow_ups(self) -> FollowUps:
         if self.durable is not None:
+            # A replay skips the function, so its follow-up would be lost after a wait.
             self.durable.refuse_in_checkpoint("a follow-up")
         if self not in self.notes.get(BATCH_NOTE, (self,)):
             cast("ExecutionContext", self).warn(
@@ -386,6 +390,7 @@ class _WorkerSide(HasDurable):
         self._interrupt(self._signal("stopping"))
 
     def _interrupt(self, reason: Signal) -> None:
+        # This comes first, so that a handler which a signal wakes finds it set.
         self.must_stop = True
         reason.set()
         self._signal("interrupted").set()
@@ -396,6 +401,7 @@ class _WorkerSide(HasDurable):
         delivered = self.delivery.durable
         with _lock:
             known = self.warnings or ()
+            # Each replay of a durable task gives its warnings again.
             is_known = text in known or (delivered is not None and text in delivered.warnings)
             if is_known or len(known) >= _MAX_WARNINGS:
                 return False
@@ -428,6 +434,8 @@ class ExecutionContext(DurableMethods, _WorkerSide):
     def error(self) -> LeaseLost | None:
         """Why `lost` is set; None if it is not."""
         if (loss := self.loss) is not None:
+            # A handler that has seen the loss may return early, so its outcome
+            # must not be reported.
             self.forfeit()
         return loss
 
@@ -636,6 +644,8 @@ class ExecutionContext(DurableMethods, _WorkerSide):
         if self.cancelled:
             raise ExecutionCancelled("the job was cancelled")
         if self.stopping:
+            # A plain task may catch this, skip steps and return.
+            # `DurableRun.check` then refuses the success.
             self.notes[STOP_RAISED_NOTE] = True
             raise ExecutionCancelled("the worker is stopping")
 

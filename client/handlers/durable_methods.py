@@ -64,6 +64,7 @@ SCOPE: ContextVar[Scope | None] = ContextVar("timeball_scope", default=None)
 """The innermost `run.scope`."""
 
 
+# Scopes compare by identity, because two blocks may have the same path.
 @dataclass(frozen=True, slots=True, eq=False)
 class Scope:
     """One `with run.scope(…)` block. `path` has the names of the outer ones too."""
@@ -108,6 +109,7 @@ class Snooze(Suspended):
             context.start_durable().expect(self)
 
     def __reduce__(self) -> tuple[Any, ...]:
+        # Pickling sends it from a handler's process to the worker.
         return Snooze, (timedelta(milliseconds=self.delay_ms),)  # a number might warn
 
 
@@ -468,6 +470,7 @@ class DurableMethods(RequestMethods, NamedLimitMethods, TransactionMethods, HasD
     def checkpoint_key(self) -> str:
         """In a checkpoint's function: a UUID that is the same each time that function runs."""
         inside = INSIDE.get()
+        # A job that runs inline in another's checkpoint inherits `INSIDE`, but not that key.
         if inside is None or inside[0] is not self.durable:
             raise RuntimeError("checkpoint_key exists only inside the function of a checkpoint")
         return inside[0].key_of(inside[1])
@@ -577,6 +580,8 @@ class BlockingCalls(BlockingRequestCalls, BlockingNamedLimitMethods, BlockingTra
         """Like `ExecutionContext.first`, with a function that returns the async calls."""
         if not callable(waits):
             raise TypeError('write run.sync.first(lambda: [run.receive("a"), run.receive("b")])')
+        # Python evaluates arguments first, so only a function lets these async calls be made
+        # without an event loop.
         with _setting(COLLECTING):
             calls = list(waits())
         winner: tuple[str, Any] = self._durable.first(calls, True)

@@ -109,6 +109,7 @@ class Enqueues:
                     canonical = Canonical(*fields.pop(_CANONICAL, whole))
                     earlier = _Earlier(whole, canonical, fields, checkpoint.name)
                     self._unmatched.add(earlier)
+                    # A replay may match a request by either hash, so both lead to it.
                     for each in {whole.hash, earlier.canonical.hash}:
                         self._stored[each].append(earlier)
         self.unstored: deque[tuple[str, bytes | _StoredHashes, Any]] = deque()
@@ -163,6 +164,7 @@ class Enqueues:
             context.durable.raise_if_failed()
         # A rollback may undo a write to an outbox, so a replay must not skip it.
         self.has_transactional |= is_transactional
+        # A full log records nothing more, but must still skip what earlier runs have stored.
         if is_transactional or (self.is_incomplete and not self._stored):
             return await send(args, kwargs)
         if context.suspending and not UNCHECKED.get():
@@ -182,12 +184,15 @@ class Enqueues:
         self.in_flight += 1
         self.is_used = True
         try:
+            # Each job is logged as a `create`, so a replay may batch its jobs differently.
             if method == "create_many" and len(args) + len(kwargs) == 1:
                 return await self._start_many(list(args[0] if args else kwargs["jobs"]), send_new)
             request = _encode(method, args, kwargs)
             if (result := self._take(method, request)) is None:
                 if problem := self._earlier_refusal(method, request):
                     raise from_problem(problem)
+                # With a message id the cluster drops a repeat, so only a send
+                # without one needs the warning.
                 if facts.of(method).takes == "message" and kwargs.get("message_id") is None:
                     self._warn_if_repeated()
                 try:
@@ -196,6 +201,7 @@ class Enqueues:
                     self._add_refusal(method, request, error)
                     raise
             return result
+        # The request may have been applied without being logged; see `is_whole`.
         except BaseException:
             self._has_gap = True
             raise
@@ -225,6 +231,8 @@ class Enqueues:
 
     def _add_refusal(self, method: str, request: bytes, error: TimeballError) -> None:
         """Keep a refusal whose cause expires: a reserved key, or a recipient that has ended."""
+        # A replay would otherwise repeat the request after its cause has expired, and take another
+        # path. A full inbox has a `reason`, and is worth another try.
         is_late = (
             facts.of(method).takes == "message" and type(error) is Conflict and not error.reason
         )
@@ -338,6 +346,8 @@ class Enqueues:
     def _add(self, method: str, request: bytes, result: Any) -> None:
         is_refused = getattr(result, "status", "") == "refused"
         kind = _result_type(method)
+        # A replay decodes the result by the method's type, so another one, as
+        # from middleware, cannot be stored.
         if not request or is_refused or type(result) is not (get_origin(kind) or kind):
             self._has_gap = True
             return
@@ -363,6 +373,7 @@ def _result_type(method: str) -> Any:
 
 def _refusal_key(method: str, request: bytes) -> str:
     decoded = msgspec.msgpack.decode(request)
+    # The hash of a job leaves out its options, but a refusal is about this key.
     key = decoded[-1].get("idempotency_key")
     return str(hash_of(method, [_hashes(method, decoded).hash, key]))
 
@@ -380,6 +391,7 @@ def _fields_of(job: object) -> dict[str, Any]:
 
 def _options(fields: Mapping[str, Any]) -> msgspec.Raw:
     with suppress(InvalidRequest):  # the call itself may still accept them
+        # Options without a value are left out, so a new optional field changes no stored hash.
         given = {name: each for name, each in fields.items() if each and name not in _NOT_OPTIONS}
         return msgspec.Raw(encode_request(given))
     return msgspec.Raw(encode_request({}))

@@ -26,6 +26,7 @@ def free_later(context: ExecutionContext, error: BaseException, source: object =
 def free_frames(context: ExecutionContext) -> None:
     """Clear the frames of an attempt's errors, once the log and error trackers have seen them."""
     pending = [context.loss, *context.notes.pop(ERRORS_NOTE, {}).values()]
+    # Causes and contexts can form a cycle. Errors are keyed by id, since one may be unhashable.
     seen: dict[int, BaseException] = {}
     while pending:
         if isinstance(error := pending.pop(), BaseException) and id(error) not in seen:
@@ -34,6 +35,7 @@ def free_frames(context: ExecutionContext) -> None:
             pending += error.exceptions if isinstance(error, BaseExceptionGroup) else ()
             _clear_frames(error)
             _drop_frames_of_asgiref(error)
+    # The run keeps its calls and their errors in reference cycles too.
     if context.durable is not None:
         context.durable.free_values()
     if context.loss is not None:  # the context keeps it, and a cleared frame keeps its closure
@@ -42,6 +44,7 @@ def free_frames(context: ExecutionContext) -> None:
 
 def _clear_frames(error: BaseException) -> None:
     for frame, _ in traceback.walk_tb(error.__traceback__):
+        # From 3.13 on, `clear` raises for a suspended frame instead of closing it.
         if sys.version_info >= (3, 13):
             with suppress(RuntimeError):  # it has not ended
                 frame.clear()

@@ -66,6 +66,7 @@ def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
     installed = loop.get_task_factory
 
     def set_task_factory(factory: Any) -> None:
+        # An application may set back a factory that it has got, which must not be wrapped twice.
         install(factory if isinstance(factory, _TaskFactory) else _TaskFactory(factory))
 
     def get_task_factory() -> Any:
@@ -75,6 +76,7 @@ def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
         return factory.previous if is_hidden else factory  # type: ignore[union-attr]
 
     set_task_factory(installed())
+    # The methods are replaced on the instance, so other loops of the process are not affected.
     vars(loop).update(set_task_factory=set_task_factory, get_task_factory=get_task_factory)
     _OBSERVED.add(loop)
 
@@ -82,6 +84,7 @@ def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
 def record_later_tasks(loop: asyncio.AbstractEventLoop) -> None:
     """Install the task factory in a plain handler's own loop, which may have tasks already."""
     if not (is_observed(loop) or isinstance(factory := loop.get_task_factory(), _TaskFactory)):
+        # The loop stays unobserved, because its earlier tasks and its timers are not recorded.
         loop.set_task_factory(_TaskFactory(factory))
 
 
@@ -105,12 +108,14 @@ class _TaskFactory:
             self.__closure__ = eager.__closure__
 
     def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:
+        # Tasks outside handlers are left alone, and asyncio itself rejects what is no coroutine.
         if CURRENT.get(None) is None or not asyncio.iscoroutine(coroutine):
             return self._create(loop, coroutine, options)
         parent = asyncio.current_task(loop)
         # This comes first, because an eager factory runs the task before it returns.
         tick = next(TICKS)
         task = self._create(loop, contained := _Contained(coroutine), options)
+        # A finalizer's task would look like a branch, which changes how a replay is judged.
         if parent is not None and not _is_in_finalizer():
             origin = ORIGINS.get(parent)
             root = ref(parent) if origin is None else origin.root
@@ -148,6 +153,7 @@ class _Contained(Coroutine[Any, Any, Any]):
         self._coroutine = coroutine
         self.family: TaskFamily | None = None
 
+    # Libraries and debuggers read attributes such as `cr_frame` from a task's coroutine.
     def __getattr__(self, name: str) -> Any:
         return getattr(self._coroutine, name)
 

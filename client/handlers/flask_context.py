@@ -20,6 +20,7 @@ from timeball.client.hooks.registry import adopt
 
 def has_flask_context() -> bool:
     """Return whether the caller is inside an application context. It imports nothing."""
+    # Flask is optional, and no context can exist unless the program has imported it.
     check = getattr(sys.modules.get("flask"), "has_app_context", None)
     return check is not None and bool(check())
 
@@ -31,6 +32,7 @@ def own_flask_context() -> Iterator[None]:
         yield
         return
     flask = sys.modules["flask"]
+    # What the program has put into `g` on import must stay visible to each job.
     inherited = dict(vars(flask.g))
     with flask.current_app.app_context() as context:
         own = vars(context.g)
@@ -59,6 +61,7 @@ def call_isolated(function: Handler, context: ExecutionContext) -> object:
 
     A task may set `decimal` or Flask up at its first job, so later jobs get those two.
     """
+    # A process runs one job after another, and none may see the tenant or language of the last.
     variables = copy_context()
     has_flask = has_flask_context()
     try:
@@ -68,6 +71,7 @@ def call_isolated(function: Handler, context: ExecutionContext) -> object:
     finally:
         decimal.setcontext(variables.run(decimal.getcontext))
         if not has_flask and variables.run(has_flask_context):
+            # The job's own context may hold its data, so later jobs get a new one of the same app.
             variables.run(lambda: sys.modules["flask"].current_app.app_context()).push()
 
 

@@ -30,6 +30,8 @@ class Acquired:
         return self
 
     async def __aexit__(self, kind: object, *_: object) -> None:
+        # After an error the places are kept for its retry, unless the task goes
+        # on to another durable call.
         await self._share.leave(kind is not None, False)
 
     def settle(self, *limits: AnyLimit) -> Coroutine[Any, Any, None]:
@@ -107,6 +109,7 @@ class NamedLimitMethods(HasDurableState):
         A hold lasts at most 31 days. The call takes up to 150 ms, during which workers may still
         start the jobs that they had prefetched. Outside a task, use `Client.hold_limit`.
         """
+        # A plain function that forgot `sync` would get a coroutine, and silently hold nothing.
         if current_loop() is None:
             warn_of_mistake(
                 "run.hold_limit is async, and holds nothing unless it is awaited; in a plain "
@@ -129,6 +132,8 @@ class BlockingNamedLimitMethods:
 
     @property
     def _durable(self) -> _HasLimits:
+        # This is lazy, so that a batch function, which has no durable state, can
+        # use `sync.hold_limit`.
         durable: _HasLimits = self._context.start_durable()
         return durable
 

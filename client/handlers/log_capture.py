@@ -66,6 +66,7 @@ def log_for(context: ExecutionContext, record: logging.LogRecord) -> None:
     logger = logging.getLogger(record.name)
     previous = CURRENT.set(context)
     try:
+        # `Logger.handle` checks no level, and the record factory ran in the other process.
         if logger.isEnabledFor(record.levelno):
             _prepare(record)
             logger.handle(record)
@@ -85,6 +86,7 @@ def has_filters(handler: logging.Handler) -> bool:
 
 
 def _handlers(record: logging.LogRecord) -> Iterator[logging.Handler]:
+    # `getLogger` would create a logger for an unknown name.
     known = logging.root.manager.loggerDict.get(record.name)
     logger: logging.Logger | None = known if isinstance(known, logging.Logger) else logging.root
     found: list[logging.Handler | None] = []
@@ -102,6 +104,8 @@ def _prepare(record: logging.LogRecord) -> None:
         for handler in _handlers(record):
             if not (handler.filters and isinstance(handler.filters[-1], _Capture)):
                 others = [one for one in handler.filters if not isinstance(one, _Capture)]
+                # The application's filters come first, so nothing that they drop or mask is stored.
+                # The list is replaced, because another thread may be iterating it.
                 handler.filters = [*others, _Capture(handler)]
 
 
@@ -115,6 +119,7 @@ class _Capture:
         context = CURRENT.get(None)
         if (masker := masker_of(context)) is not None:
             mask_record(masker, record)
+        # The worker's own records are masked too, but are not the handler's output.
         if context is not None and not record.name.startswith("timeball."):
             # `logging` reports a record that cannot be formatted.
             with contextlib.suppress(Exception):
@@ -140,6 +145,8 @@ class _Capture:
                     # `format` changes its record, as by caching `exc_text`, which later handlers
                     # would see.
                     text = writer.format(copy.copy(record))
+                    # The formatter has changed a part, perhaps to hide a secret,
+                    # so its own text is stored.
                     if not all(part in text for part in parts):
                         return f"{text}\n"
         deciding = handlers if isinstance(self._handler, DefaultHandler) else [self._handler]
@@ -157,6 +164,7 @@ def _writers(handler: logging.Handler, record: logging.LogRecord) -> list[loggin
     if isinstance(handler, MemoryHandler) and handler.target is not None:
         targets = [handler.target]
     elif isinstance(handler, QueueHandler):
+        # A listener may be unknown to its queue handler, so it is found through its thread.
         for thread in threading.enumerate():
             listener = getattr(getattr(thread, "_target", None), "__self__", None)
             if isinstance(listener, QueueListener) and listener.queue is handler.queue:
@@ -188,6 +196,7 @@ def mask_record(masker: Masker, record: logging.LogRecord) -> None:
     else:
         if (masked := masker.mask(message)) != message:
             record.msg, record.args = masker.mask_data((record.msg, record.args))
+            # Masking the arguments may not be enough, as when a secret spans two of them.
             if not _has_message(record, masked):
                 record.msg = masked
                 record.args = ()

@@ -108,6 +108,8 @@ def error_type_of(error: BaseException) -> str:
 
 def is_one_of(error: BaseException, names: Collection[str]) -> bool:
     """Return whether a class of an error or of a member is named, with or without its module."""
+    # `RetryLater` asks for a retry, so a policy that names a base such as
+    # `Exception` must not end it.
     return not is_only(error, RetryLater) and any(
         prefix + base.__qualname__ in names
         for each in (error, *leaves(error))
@@ -151,6 +153,7 @@ def is_final(error: BaseException, context: ExecutionContext) -> bool:
 
 def is_never_retried(error: BaseException, context: ExecutionContext) -> bool:
     """Return whether this error ends an execution, however many attempts are left."""
+    # The cluster checks this exact name too, so `_forbids_retry` leaves it out.
     is_named = error_type_of(error) in context.delivery.non_retryable_errors
     return is_named or _forbids_retry(_unwrapped(error), context)
 
@@ -177,6 +180,8 @@ def is_non_retryable(error: BaseException) -> bool:
 def _asks_for_no_retry(error: BaseException) -> bool:
     if NON_RETRYABLE_MARK in vars(error):
         return True
+    # One `NonRetryable` member ends a group. A `FailsEveryRun` does so only if all members are
+    # such, since another member may pass in a retry.
     if isinstance(error, NonRetryable):
         return not isinstance(error, FailsEveryRun)
     return isinstance(error, BaseExceptionGroup) and any(map(_asks_for_no_retry, error.exceptions))
@@ -184,6 +189,7 @@ def _asks_for_no_retry(error: BaseException) -> bool:
 
 def _is_listed(error: BaseException, retry_on: tuple[type[BaseException], ...]) -> bool:
     """Whether `retry_on` covers an error. It covers a group if it covers all of its members."""
+    # These do not mean that the task is faulty, so `retry_on` need not list them.
     if isinstance(error, (RetryLater, LeaseLost, RetriedAnyway, *retry_on)):
         return True
     members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
@@ -210,6 +216,7 @@ def failed(error: BaseException, context: ExecutionContext | None = None) -> Fai
 def requested_delay_ms(error: BaseException) -> int | None:
     """Return the delay that an error asks for. A group gets the longest of its members."""
     if isinstance(error, RetryLater):
+        # A subclass may not have called the constructor.
         return getattr(error, "after_ms", None)
     members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
     delays_ms = [vars(error).get(RETRY_AFTER_MARK), *map(requested_delay_ms, members)]
@@ -227,6 +234,7 @@ def _is_runner_outcome(error: BaseException) -> bool:
 def encode_result(result: object) -> msgspec.Raw:
     """Encode a handler's result. Raises `ResultNotStored`."""
     try:
+        # Scalars are the common results, and cannot look like a reference.
         if type(result) in _SCALARS:
             encoded = _pack(result)
         elif isinstance(result, msgspec.Raw):
@@ -311,6 +319,7 @@ def _message(error: BaseException, masker: Masker | None = None) -> str:
     if isinstance(error, BaseExceptionGroup):  # its own text only counts its members
         first = error.exceptions[0]
         text += f": {type(first).__name__}: {_message(first, masker)}"
+    # Masking precedes the cut, which could leave a part of a secret.
     if masker is not None:
         text = masker.mask(text)
     if len(text) > MAX_ERROR_MESSAGE:

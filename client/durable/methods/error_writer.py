@@ -43,6 +43,8 @@ class ErrorWriter:
 
     def queue_caught(self, raised: Raised) -> None:
         """Queue the errors that have not ended their branches."""
+        # The run is about to suspend. A branch may have caught an error and ended, so that no
+        # further call would store it.
         for name, error in raised.caught().items():
             # Only an error with a "state" can be rebuilt. A stored one without it fails the
             # resumption.
@@ -82,6 +84,7 @@ class ErrorWriter:
         # The cluster has no room. The task must not go on from an unstored error, so it suspends.
         if stored is None:
             await self._waits.leave(name, blocking)
+        # The first write of a name wins, so a replay would get that value instead of this error.
         if not is_raised(stored.value):  # the error came from its first write
             self._decision.fail(
                 CheckpointMismatch(f"checkpoint {name!r} has raised, but has a value")

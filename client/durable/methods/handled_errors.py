@@ -82,6 +82,8 @@ def _is_replayed(root: BaseException, raised: Raised) -> bool:
     """Whether an error stems from a durable call or a cancellation, which a replay repeats."""
     errors = [root]
     for error in errors:
+        # A cancellation or a suspension is no `Exception`.
+        # Links are followed, because a task may wrap a call's error in its own.
         if isinstance(error, _REPLAYED) or not isinstance(error, Exception) or raised.has(error):
             return True
         members = error.exceptions if isinstance(error, ExceptionGroup) else ()

@@ -30,6 +30,7 @@ class JobWait(DurableCall):
         super().__init__(name)
         self._task = task_of(job) if isinstance(job, TaskJob | SyncTaskJob) else None
         if isinstance(job, JobCreated):
+            # A batch enqueue returns a refused job instead of raising. It has no id to wait for.
             if job.problem is not None:
                 raise from_problem(job.problem)
             job = job.execution_id or job.job_id
@@ -53,6 +54,8 @@ class JobWait(DurableCall):
     async def _relayed(self, blocking: bool) -> str:
         """Return the execution of an outbox's row. Raises `RowPending` if no relay sends it."""
         client = finding_client(self._id, self._task and self._task.app, blocking)
+        # No checkpoint can wait for a row, so the run keeps its slot meanwhile,
+        # and the wait is bounded.
         for _ in range(_RELAY_CHECKS):
             with suppress(RowPending):
                 return str((await invoke(client, "wait", self._id, wait_ms=_CHECK_MS)).execution_id)
@@ -66,6 +69,7 @@ class JobWait(DurableCall):
             raise JobFailed(self.name, stored.child_id, stored.error)
         value, types = split_result(stored.value)
         try:
+            # A bare id names no task, so there is no annotation to decode the result with.
             return value if self._task is None else result_type_of(self._task)(value, types)
         except TypeError as error:
             raise self.mismatch(error) from None

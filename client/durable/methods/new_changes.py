@@ -24,6 +24,7 @@ async def stop_if_unreached(
     context: ExecutionContext, time_limits: TimeLimits, cleanup: CleanupPoint, blocking: bool
 ) -> None:
     """Return if the caller may make a new change. With `blocking` it never suspends."""
+    # A plain handler is cancelled by `ExecutionCancelled`, and an async one by asyncio's error.
     is_thread = current_loop() is None
     task = None if blocking or is_thread else asyncio.current_task()
     is_cancelled = not cleanup.allows_new(is_thread)

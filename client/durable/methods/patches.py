@@ -132,6 +132,7 @@ class Patches:
 
     def note_outcome(self, name: str, task: Task | None) -> None:
         """Record that the current branch sees the outcome of a call."""
+        # An outcome without a recorded place was followed by no call of an earlier run.
         is_first_seen = name in self._places and name in self._waits.sequencer.newly_placed
         # The handler's own task may have been alone in an earlier run, which then recorded nothing.
         if is_first_seen and task is not None and root_of(task) is not task:
@@ -290,6 +291,7 @@ def _is_only_branch() -> bool:
 
 def _calls_of(stored: Checkpoint) -> list[str]:
     """A call that has raised was made too."""
+    # The value of such a marker is the name of the call that has raised.
     return [stored.value] if stored.name.startswith((TRIED, FAILED)) else calls_behind(stored)
 
 

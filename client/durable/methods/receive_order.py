@@ -92,6 +92,7 @@ class ReceiveOrder:
         self._made = table.made
         self._stored = table.stored
         self._is_alone = is_alone
+        # It stands for this call of the handler. Middleware may call the handler again.
         self._token = object()
         self._differences = differences
         self._streams = table.streams
@@ -162,12 +163,14 @@ class ReceiveOrder:
 
     def note_outcome(self, call: DurableCall) -> None:
         """Record that the current branch sees the outcome of a call."""
+        # An unchecked call is no part of any question, so a deploy may add or remove it.
         if UNCHECKED.get():
             if takes_message(call):
                 self._questions.forget()
             return
         if not is_internal(call.name):
             _PREVIOUS.set((self._owner(), call.name))
+        # No receive is stored, so there is nothing to compare. Later replays need only `_PREVIOUS`.
         if not self._last:
             return
         if not is_internal(call.name):
@@ -212,6 +215,7 @@ class ReceiveOrder:
     def _check_previous(self, call: DurableCall, was: Place, index: int) -> None:
         """Compare the call that a stored receive directly follows with the one that it followed."""
         now = place_of(call)
+        # 0 is from a release that stored no place, so it is no evidence of a difference.
         if was.previous in (0, mark_of(previous := self._previous())):
             return
         skipped = self._by_mark.get(was.previous, "")
@@ -219,6 +223,8 @@ class ReceiveOrder:
         if previous and self._index.get(previous, math.inf) > index:
             changes.append(f"now follows {previous!r}")
         is_repeated = self._last[call.scoped_name].name != call.scoped_name
+        # A branch that takes items from a pool may get other ones in a replay, so its receive
+        # follows other steps although it still has its own message.
         may_have_moved = not is_repeated and (was.follows_other_name or now.follows_other_name)
         if len(changes) == 2 and not may_have_moved:
             self._doubt(call.name, ", but ".join(changes))
@@ -331,6 +337,8 @@ class ReceiveOrder:
             what = _describe(taken.name, f"now leads to {effect} before the stored {last!r}")
             what = f"{where}: {what}" if where else what
             judge = self._judge_for(taken.name, effect, new_call)
+            # A timeout holds no answer that could be misused, and a loop of reminders may end on
+            # live data. `_check_return` refuses it if it goes on to a later answer.
             if judge == self._differences.refuse and self._has_no_answer(taken.name):
                 self._differences.doubt(what, _REMEDY)
                 self._left.add(record := _left_record(name))

@@ -49,6 +49,7 @@ class _Seen(NamedTuple):
 
 
 def _latest_with_effect(steps: Sequence[Checkpoint | _Seen]) -> str:
+    # A sleep or a receive asks the sender nothing, so it cannot change what a message answers.
     return next((x.name for x in reversed(steps) if x.kind in KINDS_WITH_EFFECTS), "")
 
 
@@ -57,6 +58,7 @@ class Questions:
 
     def __init__(self, table: CheckpointTable) -> None:
         self._table = table
+        # Threads of one handler may reach their receives at once, and `_unmade` moves names.
         self._lock = threading.Lock()
         self._ahead = table.delivered_calls[::-1]
         self._passed: list[str] = []
@@ -77,6 +79,7 @@ class Questions:
 
     def forget(self) -> None:
         """Let the steps so far count as gained by no question."""
+        # `ReceiveOrder` calls this after an unchecked receive, and to free the tasks in `_seen`.
         self._seen = []
         self._starts = {name: (x[0], 0) for name, x in self._starts.copy().items()}
 
@@ -99,6 +102,8 @@ class Questions:
         if not (lost := [stored[x] for x in self._unmade(position) if positions[x] > start]):
             return Change()
         gained = self._gained(first_seen, position, previous, is_alone)
+        # Another item's receive has come or gone with its steps; see the end of
+        # the module docstring.
         has_moved = "receive" in {x.kind for x in lost} | {x.kind for x in gained}
         if has_moved and (shares_line or was.previous == mark_of(previous)):
             return Change()
@@ -154,6 +159,7 @@ def sequel_of(table: CheckpointTable, receive: str) -> Sequel:
     has_effects = False
     for each in list(table.delivered.values())[table.positions[receive] + 1 :]:
         if is_internal(each.name):
+            # An enqueue or a message is an effect too, and only the enqueue log shows it.
             has_effects |= each.name.startswith(ENQUEUED)
         elif each.kind == "receive" and unnumbered(each.name) == unnumbered(receive):
             found = Sequel(
@@ -196,6 +202,8 @@ def _are_alike(lost: Sequence[Checkpoint], gained: Sequence[_Seen], scope: str) 
         names += [name.rpartition("/")[2] for name in names]
         first_words.append({word for name in names for word in _words(name)[:1]})
         ids.append({part for name in names for part in _parts(name) if not _is_word(part)})
+    # Steps such as "create contact" and "update contact" are the branches of an `if`, which a
+    # replay may exchange. Only those of a loop give an answer to another item.
     return bool(first_words[0] & first_words[1] or (ids[0] - ids[1] and ids[1] - ids[0]))
 
 

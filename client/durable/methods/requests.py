@@ -55,8 +55,10 @@ WRONG_TYPE = "InvalidRequest"
 
 
 def _error(context: ExecutionContext, error_type: str, text: str) -> ReplyError:
+    # The asker reads this text, and it is stored with the reply.
     if (masker := masker_of(context)) is not None:
         text = masker.mask(text)
+    # A lone surrogate cannot be sent.
     text = text.encode(errors="backslashreplace").decode()
     return ReplyError(error_type, clip(text, MAX_REPLY_ERROR_CHARS - 10))
 
@@ -126,6 +128,7 @@ class RequestCall(ReceiveCall):
                 return False  # earlier code has replied to it, so the fault is not the asker's
             error = _error(self._context, WRONG_TYPE, str(mismatch))
             name = REJECTED + digest_of(self.name)
+            # As a reply, the fact tells the asker of the rejection in the same write.
             table.add_fact(name, "value", reply_to=stored.message_id, error=error)
             return True
         return False
@@ -140,6 +143,7 @@ def past_rejections(call: DurableCall, table: CheckpointTable) -> DurableCall:
 
 def takes_message(call: DurableCall) -> bool:
     """Whether a call waits for a message in the inbox."""
+    # The wait of `ask` is stored as a receive too, but only its own request's outcome ends it.
     return isinstance(call, ReceiveCall) and not isinstance(call, _ReplyWait)
 
 
@@ -169,6 +173,7 @@ class CloseCall(DurableCall):
     kind = "receive"
 
     def poll(self) -> Fields:
+        # The cluster settles this reserved name at once, and closes the inbox only if it is empty.
         return {"message": CLOSE_MESSAGE, "timeout_ms": 0}
 
     def result(self, stored: Checkpoint) -> bool:
@@ -260,6 +265,7 @@ async def ask(
         # This function may run again. The key stays the same, so the recipient gets one request.
         message_id = message["message_id"] or run.checkpoint_key
         keywords = {**message, "message_id": message_id, "wait_for_room": False}
+        # This makes the cluster keep a copy of the reply, which may outlast the recipient.
         keywords["asker"] = run.execution_id, run.token
         client = reading_client(given, None, blocking)
         try:
@@ -272,8 +278,10 @@ async def ask(
 
     async def read(blocking: bool) -> Fields:
         client = reading_client(sent[0], None, blocking)
+        # The wait has seen an outcome, which a follower that lags might still show as pending.
         view = await invoke(client, "wait_for_reply", *sent, wait_ms=0, consistency="strong")
         value = msgspec.to_builtins(replace(view, result=None)) | {"result": view.result}
+        # The reply is now in this checkpoint, so dropping the wait frees the cluster's copy.
         return {"value": value, "drop": None if view.status == "pending" else [awaited]}
 
     sent = await make("ask", name, send, (given, message["name"], message["value"]))

@@ -74,6 +74,8 @@ class ScriptCalls:
             branch.cancel()
 
     def _accept(self, handler: asyncio.Task[Any], kill: Callable[[], None]) -> None:
+        # Each call brings a connection of its own, because a script's background jobs share the
+        # channel, and their lines would mix.
         data, descriptors, _, _ = socket.recv_fds(self._socket, 1, 1)
         if not data:
             asyncio.get_running_loop().remove_reader(self._socket)
@@ -122,6 +124,8 @@ class ScriptCalls:
                     self._requests[name] = await run.receive_request(name, object, timeout=timeout)
                     return _printed(self._requests[name].value)
                 case channel.Respond(name, value, reason):
+                    # A shell cannot hold a request object, so it names the
+                    # receive that it replies to.
                     if (asked := self._requests.pop(name, None)) is None:
                         raise ValueError(f"reply {name!r} needs `receive {name} --request` first")
                     decoded = msgspec.json.decode(value)
@@ -141,6 +145,7 @@ class ScriptCalls:
                     raise Snooze(timedelta(milliseconds=delay_ms))
                 case channel.Misuse(problem):
                     raise ValueError(problem)
+        # A timeout or a failed child is an outcome that a script may handle, so it is not killed.
         except StoredFailure as failure:
             return Finished(channel.EX_DATAERR, problem=str(failure))
         except (TypeError, ValueError) as error:
@@ -153,6 +158,7 @@ class ScriptCalls:
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
     ) -> Finished:
+        # If the caller dies without a response, the command counts as failed and is not stored.
         ran = Finished(1)
 
         # The script runs the command. It is an argument here so that it enters the call's hash.

@@ -23,6 +23,7 @@ EX_DATAERR = 65
 """The exit code after a timed-out receive or a failed child. By default it is not retried."""
 
 
+# `tag` puts the class name on the wire, by which the runner decodes `AnyRequest`.
 class Request(msgspec.Struct, frozen=True, tag=True):
     """The first line of a connection."""
 
@@ -93,6 +94,7 @@ class Snooze(Request, frozen=True):
     delay_ms: int
 
 
+# The command sends this instead of only exiting, because a shell can ignore an exit code.
 class Misuse(Request, frozen=True):
     """The call is invalid, so the script must not continue as if it had been made."""
 
@@ -144,6 +146,7 @@ def inherited_channel() -> socket.socket | None:
     try:
         descriptor = int(address.partition(":")[0])
         if address_of(descriptor) == address and stat.S_ISSOCK(os.fstat(descriptor).st_mode):
+            # The socket closes its descriptor, so it gets a copy and the inherited one stays valid.
             return socket.socket(fileno=os.dup(descriptor))
     except (ValueError, OSError):
         return None

@@ -44,6 +44,7 @@ class HandlerTimer:
         name: Its name in every replay, once it has enclosed a durable call.
     """
 
+    # `TIMERS` holds timers weakly, so that one is freed with the loop's handle.
     __slots__ = ("__weakref__", "_args", "_context", "callback", "handle", "name", "task", "when")
 
     def __init__(
@@ -78,6 +79,7 @@ class HandlerTimer:
         if self.handle is None or self.handle.cancelled():
             return
         self.handle.cancel()
+        # anyio is optional, and a timer can be its own only if the program has imported it.
         anyio = sys.modules.get("anyio")
         scope = getattr(self.callback, "__self__", None)
         if anyio is not None and isinstance(scope, anyio.CancelScope):  # it checks the clock
@@ -87,6 +89,7 @@ class HandlerTimer:
 
     def _fire(self, action: Callable[[], object]) -> None:
         self.handle = None
+        # The run may have begun since the timer was set. It must record what the timer interrupts.
         if self._context.durable is None:
             action()
         else:
@@ -128,6 +131,7 @@ def observe_handlers(loop: asyncio.AbstractEventLoop) -> None:
         timer.handle = later(delay, timer, context=context)
         return timer.handle
 
+    # The methods are replaced on the instance, because the application may have created the loop.
     vars(loop).update(call_at=call_at, call_later=call_later)
 
 
@@ -221,6 +225,7 @@ def encloses(timer: HandlerTimer, task: Task) -> bool:
     ticks = TIMERS.get(timer.task)
     if ticks is not None and ticks.get(timer, math.inf) < ORIGINS[child].tick:
         return True
+    # A timer that is newer than the child limits it only if its own task waits for that child.
     return introspection.is_waiting_for(timer.task, child)
 
 
@@ -250,6 +255,7 @@ def is_working(
 
 def activity(task: Task) -> object:
     """Return a value that stays equal while no task of this task's handler runs or can run."""
+    # An unobserved loop counts no steps, so any ready callback may be the handler's.
     if not is_observed(loop := task.get_loop()):
         return object() if introspection.has_ready_callbacks(loop) else None
     root = root_of(task)

@@ -68,9 +68,12 @@ def is_working(
         if future in seen or future.done() or future in parked:
             continue
         seen.add(future)
+        # asyncio chains an executor's future by a callback from that module.
         if waiting_threads and "asyncio.futures" in map(module_of, _callbacks(future)):
             waiting_threads -= 1  # it is a call in an executor
         elif not isinstance(future, asyncio.Task):
+            # The future of `gather` lists its members.
+            # Other joins are found through their callbacks.
             members = getattr(future, "_children", None) or joined().get(future)
             if not members or all(each.done() for each in members) or _has_others(members, future):
                 return True
@@ -172,6 +175,7 @@ def _held_by(callback: Any) -> Iterator[object]:
     bound = [getattr(callback, "__self__", None), *_closure_of(callback).values()]
     for each in bound + list(callback.args if isinstance(callback, functools.partial) else ()):
         yield each
+        # A future or a loop refers to unrelated futures, which would be taken for joins.
         if not isinstance(each, asyncio.Future | asyncio.AbstractEventLoop):
             yield from list(getattr(each, "__dict__", {}).values())
 
@@ -211,6 +215,8 @@ def _awaited_lock(task: Task) -> object | None:
 
 def _entered_by(task: Task) -> Iterator[object]:
     """Yield a task's variables, and the managers of its open `with` blocks."""
+    # The manager of an open `with` block is in no variable.
+    # Only its bound exit method is on the coroutine's stack, which the collector can see.
     for each in gc.get_referents(*_coroutines(task)):
         yield each.__self__ if type(each) is MethodType else each
 
@@ -225,6 +231,7 @@ def waits_for_threads(thread: threading.Thread) -> bool:
     """
     frame = sys._current_frames().get(thread.ident or 0)
     if frame is not None and _place_of(frame) == ("concurrent.futures.thread", "_worker"):
+        # A worker of a pool is also in this frame just before it takes queued work.
         queue = frame.f_locals.get("work_queue")
         return queue is not None and bool(queue.empty())
     innermost = frame
@@ -232,6 +239,7 @@ def waits_for_threads(thread: threading.Thread) -> bool:
         if place[1] == "join":
             return True
         frame = frame.f_back
+    # The thread waits only if a frame of `threading` was innermost. Otherwise it is running.
     if frame is None or frame is innermost:
         return False
     return _place_of(frame)[0] == "concurrent.futures._base"
@@ -276,6 +284,7 @@ def _frames_of_handler() -> Iterator[FrameType]:
         return str(frame.f_globals.get("__name__")).startswith(("timeball.client.", "asyncio."))
 
     frames = (frame for frame, _ in walk_stack(sys._getframe()))
+    # Frames outside the handler are the worker's, whose `finally` blocks are not the task's.
     return takewhile(lambda frame: not is_ours(frame), dropwhile(is_ours, frames))
 
 

@@ -74,6 +74,8 @@ class Threads:
         for thread in others.difference(waiting):
             if thread.is_alive() and not introspection.waits_for_threads(thread):
                 is_branch = thread in branches or (thread in started and _pool_of(thread) != "")
+                # The time starts once for the lease, so a library's thread delays
+                # only the first waits.
                 self._since_s = self._since_s or time.monotonic()
                 if is_branch or time.monotonic() < self._since_s + _UNKNOWN_S:
                     return True

@@ -105,6 +105,8 @@ class CheckpointWriter:
         for result, item in self._unsettled.items():
             if item.token == token:
                 error = ExecutionCancelled("the handler was interrupted")
+                # An async handler is cancelled before this.
+                # A thread cannot be, and needs the error to end.
                 self._loop.call_later(_GIVE_UP_S, _raise_in, result, error)
                 if _is_step(item):
                     self._put_overdue(item)
@@ -159,6 +161,7 @@ class CheckpointWriter:
         try:
             results = await self._client.write_checkpoints(items, timeout_ms=_TIMEOUT_MS)
         except ACCESS_ERRORS as error:
+            # The key serves the whole worker, so no repeat would help, and the worker is notified.
             self._denied(error)
             for write in batch:
                 self._lose(write, f"the cluster has denied access ({error})")
@@ -180,10 +183,14 @@ class CheckpointWriter:
         why = ""
         for write, result in zip(batch, results, strict=True):
             if result.cancel_requested:
+                # The result brings a cancellation sooner than a heartbeat, before
+                # the next step begins.
                 self._cancel(write.item.token, result.cleans_up, result.overdue)
             if result.verdict in ("stale", "finished", "unknown"):
                 lost = f"a checkpoint's write returned {result.verdict!r}"
                 self._lose(write, result.problem.detail if result.problem else lost)
+            # A child for which there is no room is not repeated here: its run
+            # suspends and frees the slot.
             elif result.problem and result.status >= 500 and write.item.kind != "call":
                 refused.append(write)
                 why = result.problem.detail
@@ -200,6 +207,7 @@ class CheckpointWriter:
 
     def _requeue(self, writes: Sequence[_Write]) -> None:
         for write in writes:
+            # Without a lease only a finished step is still worth sending; see the module docstring.
             if not (self._is_held(write.item.token) or write.result in self.overdue):
                 _raise_in(write.result, ExecutionCancelled("the handler was interrupted"))
             elif not write.result.done():

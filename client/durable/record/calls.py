@@ -191,6 +191,7 @@ class ValueCall(DurableCall):
             else:
                 self.in_thread = Future()
                 value = await run_in_thread(call, self.in_thread)
+            # A lambda or a wrapper may return a coroutine although it is not `async def`.
             if inspect.isawaitable(value):
                 value = wait_blocking(value) if blocking else await value
         warn_of_changes(value)
@@ -216,6 +217,8 @@ class ValueCall(DurableCall):
 
     async def outlast(self) -> Fields | None:
         """Return what to write for a cancelled call; None if its function has been stopped."""
+        # A thread cannot be stopped.
+        # If its function has begun, the clean-up must know of its effect.
         if self.in_thread is None or self.in_thread.cancel():
             return None
         value = await asyncio.wrap_future(self.in_thread)
@@ -223,6 +226,7 @@ class ValueCall(DurableCall):
 
     def _encode(self, value: Any) -> Fields:
         try:
+            # A handle refers to a client and a task, so only its ids are stored; see `handles`.
             if has_handles(value):
                 return {"value": {HANDLES_KEY: encode_value(ANY, without_handles(value))}}
             return {"value": encode_returned(self._type, value)}
@@ -245,6 +249,8 @@ class ValueCall(DurableCall):
     def may_repeat(self, failed: DurableCall) -> bool:
         if not (isinstance(failed, ValueCall) and self.binding.is_same_call(failed.binding)):
             return False
+        # A retry shares the failed call's key, so a provider would drop the
+        # request for another item.
         run = current_execution(required=False)
         if run and self.call_hash and self.binding.has_other_variables(failed.binding):
             run.warn(
@@ -326,6 +332,7 @@ class ReceiveCall(DurableCall):
         """Return the receive that replaces this one once its message is skipped."""
         call = copy.copy(self)
         call.arrived_ms = 0
+        # The name derives from the skipped one, so later receives keep their numbers.
         call.name = f"{NEXT}{digest_of(self.name)}"
         return call
 
@@ -346,7 +353,9 @@ class ChildCall(DurableCall):
         self._job = self._call.job
 
     def find_inputs(self) -> Sequence[Any]:
+        # `earlier_forms` needs the payload's class to match a hash from before it gained a field.
         note_payload(self._job.payload)
+        # The hash is of the form that travels, so it does not depend on the payload's classes.
         encoded = encode_request([self._job.queue, self._job.payload])
         return msgspec.msgpack.decode(encoded, type=list[Any])
 
@@ -362,6 +371,7 @@ class ChildCall(DurableCall):
                 _ = self._decode.type
             except TypeError as error:
                 raise CheckpointTypeError(f"call {self.name!r}: {error}") from None
+        # Enqueue hooks run only here, so a replay that finds the child does not repeat them.
         if needs_preparing(self._call.task):
             (self._job,) = prepare([self._call]) if blocking else await aprepare([self._call])
         return self.poll()
@@ -520,6 +530,7 @@ class CallCoroutine(Coroutine[Any, Any, Any]):
         """Return the call for `first` to make; None unless it is a wait that has not started."""
         call = self._call
         self._call = None
+        # `first` withdraws its losers, which is impossible for a function that has had an effect.
         if call is None or call.kind == "value" or self._coroutine is not None:
             return None
         self._start = _taken

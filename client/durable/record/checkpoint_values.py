@@ -48,6 +48,7 @@ _SENSITIVE_MESSAGES = {
 
 def return_type(function: Any) -> ValueType:
     """Return the type of what a callable gives once it is awaited. Raises like `value_type`."""
+    # A bound method or a partial is a new object in each call, so only functions are cached.
     if type(function) is FunctionType and (known := _returned.get(function)) is not None:
         return known
     if not inspect.isfunction(function := _annotated(function)):
@@ -78,6 +79,7 @@ def _without_streams(annotation: Any) -> ValueType:
         return value_type(annotation)
     except TypeError:
         others = [x for x in members(annotation) if not _is_stream(get_origin(x) or x)]
+        # Without another type to store, the original error stands, before the function has run.
         if others in ([], [NoneType], members(annotation)):
             raise
     return value_type(functools.reduce(operator.or_, others))
@@ -145,6 +147,7 @@ def warn_if_sensitive(
     """
     masker = masker_of(context)
     key = (context.delivery.task, kind)
+    # A loop would repeat the search and the warning for each of its calls.
     if masker is None or key in _warned:
         return
     if kind == "call":

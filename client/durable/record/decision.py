@@ -48,6 +48,7 @@ class Decision:
         self._suspension: Suspension | None = None
         self._snoozes: list[Snooze] = []
         self._caught: Counter[object] = Counter()
+        # Threads of one handler may suspend at the same moment.
         self._lock = threading.Lock()
 
     @property
@@ -68,6 +69,7 @@ class Decision:
     @property
     def raised_error(self) -> Exception | None:
         """The error, if the handler has seen it. All that the handler does later rests on it."""
+        # An error that `record` has set has no traceback until a call raises it.
         is_raised = self.error is not None and self.error.__traceback__ is not None
         return self.error if is_raised and not self._context.must_stop else None
 
@@ -98,6 +100,8 @@ class Decision:
 
     def suspend(self, suspension: Suspension, instead_of: Suspension | None = None) -> None:
         """Decide to suspend, unless anything but `instead_of` is decided."""
+        # `instead_of` lets a thread add its waits, and a restart stand back until
+        # its facts are stored.
         with self._lock:
             if self.suspension is instead_of and self.error is None:
                 self._suspension = suspension
@@ -115,6 +119,7 @@ class Decision:
 
     def free_values(self) -> None:
         """See `DurableRun.free_values`."""
+        # The property reads the snoozes' tracebacks, so its result is kept before they are dropped.
         self._suspension = self.suspension
         self._snoozes = []
         self._caught.clear()
@@ -163,6 +168,7 @@ class Decision:
     def cancel_if_looping(self) -> None:
         """End a loop that keeps catching the error of a call which cannot wait in `slow_down`."""
         branch = current_branch()
+        # A catch-all loop around a call that never awaits would block the event loop for ever.
         self._caught[branch] += 1
         if self._caught[branch] > _MAX_CAUGHT:
             raise asyncio.CancelledError("the task keeps catching the error of its attempt")

@@ -132,6 +132,7 @@ class Differences:
     def _rescue(self, lost_step: str) -> str:
         """Say how a run starts over without giving its old answers to new questions."""
         receives = (x for x in self._table.delivered.values() if x.kind == "receive")
+        # Without a received message there is no old answer to drop, so this advice does not apply.
         if not any(x.status == "done" and not is_internal(x.name) for x in receives):
             return ""
         step = shlex.quote(lost_step) if lost_step else "FIRST_STEP_THAT_DIFFERS"
@@ -209,6 +210,7 @@ class Differences:
         self.check_moved()
         if self._has_recorded:
             return
+        # Only a receive or a call from `next_name` is identified by its position alone.
         if any(x.series or (x.kind == "receive" and not is_internal(x.name)) for x in calls):
             self.needs_digest = True
         if self._stored_digest and self._has_caught_up(is_only):
@@ -246,6 +248,7 @@ class Differences:
             # A call that the only branch has passed over will not be made any more.
             return self._latest in self._made and is_only()
         # Another branch may have made a stored step, but not have gone on from it yet.
+        # A pending wait does not count: it may stay unfinished for the rest of the run.
         in_flight = filter(None, map(self._table.stored.get, list(self._unfinished)))
         return not any(each.kind == "value" for each in in_flight)
 

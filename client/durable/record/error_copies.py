@@ -54,6 +54,8 @@ class Copier:
     def error(self, error: BaseException, depth: int = 0) -> list[Any]:
         """Return the copy of an exception."""
         names = [_name_of(type(error)), *bases_of(error)]
+        # Pydantic's error keeps its state in compiled code, so it is rebuilt from
+        # its list of faults.
         if names[0] == ["pydantic_core._pydantic_core", "ValidationError"]:
             faults = error.errors(include_url=False, include_context=False)  # type: ignore[attr-defined]
             parts = [{k: self._part(v, depth + 1) for k, v in each.items()} for each in faults[:50]]
@@ -76,6 +78,8 @@ class Copier:
     def _attributes(self, state: Mapping[str, Any], depth: int) -> dict[str, Any]:
         attributes = {}
         for name, value in state.items():
+            # A library's headers ignore case, which a plain dict would lose.
+            # urllib calls them `hdrs`.
             if name in ("headers", "hdrs") and hasattr(value, "items") and type(value) is not dict:
                 attributes[name] = self._headers(value)
             else:
@@ -129,12 +133,14 @@ class Copier:
         text = None
         truth = None
         with suppress(Exception):  # the methods of another library
+            # The text of a request or a mapping may show credentials.
             if not (is_request or isinstance(value, Mapping)):
                 shown = self._masked(repr(value))[:_MAX_SHOWN]
                 if len(text := str(value)) > _MAX_SHOWN or self._masked(text) != text:
                     text = None
             truth = bool(value)
         shown, text = surrogates.replaced([shown, text])
+        # These names tell a `StandIn` what the original had, so that reading one fails the run.
         others = sorted(_state_of(value).keys() - attributes.keys())[:_MAX_PARTS]
         return ["object", _name_of(type(value)), attributes, others, shown, text, truth]
 
@@ -216,6 +222,7 @@ class StandIn:
         self._place = place
         self._fail = fail
         vars(self).update(_rebuilt_attributes(attributes, place, fail))
+        # A task often reads a response's `json()`, which can be computed from the stored body.
         if isinstance(text := vars(self).get("text"), str) and "headers" in attributes:
             vars(self)["json"] = functools.partial(json.loads, text)
 
@@ -245,6 +252,7 @@ class StandIn:
         self._fail(self._place)
 
     def __eq__(self, other: object) -> bool:
+        # A comparison with None has a known answer. Any other could differ from the original's.
         return other is self or (other is not None and self._refuse())
 
     __hash__ = __len__ = __iter__ = __getitem__ = __contains__ = __call__ = _refuse
@@ -320,6 +328,7 @@ def _module_of(module: str, qualname: str, script: str | None) -> Any:
 def _find(module: str, qualname: str, script: str | None = None) -> Any:
     found = _module_of(module, qualname, script)
     for name in qualname.split("."):
+        # `getattr` could run a module's lazy import, and rebuilding must import nothing.
         found = getattr(found, "__dict__", {}).get(name)
     return found
 

@@ -28,6 +28,7 @@ _seen: dict[tuple[str, str], Task[..., Any]] = {}
 
 def has_handles(value: object) -> bool:
     """Return whether a value needs `without_handles`."""
+    # Subclasses are left out, because `_map` could not construct one such as a named tuple.
     if type(value) in (list, tuple, dict):
         items: Any = value.values() if isinstance(value, dict) else value
         return any(isinstance(each, HANDLES) for each in items)
@@ -47,6 +48,7 @@ def with_handles(value: Any, function: object) -> Any:
 
 def task_of(job: TaskJob[Any] | SyncTaskJob[Any]) -> Task[..., Any] | None:
     """Return the task whose results a handle reads, if it knows one."""
+    # A handle does not record its task. Its reader is a method of that task, or a partial of one.
     read = vars(job).get("read")
     task = getattr(getattr(read, "func", read), "__self__", None)
     return task if isinstance(task, Task) else None
@@ -82,6 +84,7 @@ def _decode(owner: Any, value: Any) -> Any:
     is_async = kind in (TaskJob, WorkflowRun)
     if "job" in value and not isinstance(owner, Task):
         module, name = value["task"]
+        # Stored data never imports a module. `_seen` covers a task that is no attribute of one.
         home = sys.modules.get(module_here(module, name, value.get(SCRIPT_FIELD)))
         found = getattr(home, name, None)
         owner = found if isinstance(found, Task) else _seen.get((module, name))

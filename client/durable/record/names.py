@@ -38,6 +38,7 @@ from timeball.client.values.hashes import Canonical, Hashes, canonical_hashes
 from timeball.client.values.record_defaults import earlier_forms
 from timeball.client.values.task_aliases import under_all_names
 
+# A name must leave room for the highest number that a repeat can get.
 MAX_NAME = MAX_CHECKPOINT_NAME - len(f"#{MAX_CHECKPOINTS}")
 _NUMBERED = re.compile(r"#\d+\Z")
 _MAX_NAMED = 5
@@ -101,8 +102,11 @@ class UsedNames:
                 "or its own `with run.scope(…):`"
             )
         elif use.unfinished is not None and call.may_repeat(use.unfinished):
+            # If the first call's end is not stored, a replay may succeed there and never make this
+            # one, so the numbers of all later calls would shift.
             if not has_stored_end(use.unfinished.name):
                 raise _repeated(use.unfinished)
+            # A retry keeps the key of the first try, so that a provider applies its effect once.
             call.repeats = use.unfinished.repeats or use.unfinished.name
             use.unfinished = None
         elif use.unfinished_count == use.count:
@@ -164,6 +168,7 @@ class CodeChanges:
 
     def note_call(self, call: DurableCall, inputs: Sequence[Any]) -> None:
         """Record that the task makes a call. Raises `CheckpointMismatch`."""
+        # The first call looked like a single step, but this repeat shows that a loop has shifted.
         if (first := self._different.get(call.series or call.scoped_name)) is not None:
             self._report_shift(first)
         # A call inside `run.unchecked()` has no hash, and neither has a sleep or a receive so far.
@@ -230,6 +235,7 @@ class CodeChanges:
         failed = call.follows_failed
         if not (isinstance(call, ValueCall) and isinstance(failed, ValueCall)):
             return
+        # `$tried-` is stored only if the function has read its key, so others get no warning.
         has_used_key = tried_marker(failed.name) in self._table.stored
         if has_used_key and call.binding.may_be_same_call(failed.binding):
             self._context.warn(
@@ -276,6 +282,7 @@ class CodeChanges:
 
     def _note_canonical(self, call: DurableCall, inputs: Sequence[Any]) -> None:
         if hashes := canonical_hashes(inputs, partial(_hashes, call)):
+            # A call's name cannot start with "$", so this key collides with none.
             key = f"${call.name}"
             value = [call.call_hash, *hashes]
             if self._exact.get(key) != value:
@@ -286,6 +293,8 @@ class CodeChanges:
         hashes = self._unstored_exact
         self._unstored_exact = {}
         if hashes:
+            # The first write of a name wins, so each fact needs a name that no
+            # other lease has used.
             name = f"{EXACT}{self._context.token}-{digest_of(next(iter(hashes)))}"
             self._table.add_value_fact(name, hashes)
 
@@ -307,6 +316,7 @@ class CodeChanges:
         what = f"checkpoint {call.name!r} {what} another function or other arguments"
         if call.series:
             self._differences.warn(what, f"{_STORE_IT}. {_OPT_OUT}")
+        # A difference that was tolerated before, such as a new date, explains this one too.
         elif not self._differences.has_warned:
             self._context.warn(
                 f"{what}, and {consequence}. {_STORE_IT}. If this is another step, or another item "

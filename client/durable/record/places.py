@@ -12,6 +12,7 @@ from typing import NamedTuple
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.messages import Checkpoint
 
+# This cannot grow, because `previous` lies above these bits in the stored hashes.
 _FLAG_BITS = 8
 NAME_THE_SUBJECT = (
     'Put the subject in the message\'s name, as in f"approval {draft_id}". If any message of '

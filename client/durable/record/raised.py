@@ -127,12 +127,15 @@ class Raised:
         """Write the errors that the task has gone on from, and the markers of the others."""
         if not (self._due or self._to_mark):
             return
+        # Concurrent branches must all wait for these writes.
+        # An asyncio lock serves only one loop, and a thread's repeated write is harmless.
         async with nullcontext() if blocking else self._locks[asyncio.get_running_loop()]:
             for name, error in list(self._due.items()):
                 await write(name, error, blocking)
                 self.stored[name] = error
                 self._due.pop(name, None)
             for name in list(self._to_mark):
+                # If it is no longer open, the error itself is stored instead.
                 if name in self._open:
                     await mark(name, blocking)
                 self._marked.add(name)
@@ -143,6 +146,8 @@ class Raised:
         if not (self.stored and isinstance(outcome, Exception)) or is_final(outcome, self._context):
             return None
         for name, cause in list(self.stored.items()):
+            # A replay raises a stored error without calling the function, so
+            # retries would be in vain.
             if any(each is cause for each in _members(original_error(outcome))):
                 error = CheckpointError(
                     f"checkpoint {name!r} raised {error_type_of(cause)}, which was stored because "
@@ -163,6 +168,7 @@ def _may_know(branch: object, failure: _Failure) -> bool:
         return _may_know_in_pool(IN_POOL.work, failure.work)
     if not has_failed(failed):
         return True
+    # A branch that is cancelled or handles an error may be reacting to this one.
     is_unwinding = branch.cancelling() > 0 or sys.exception() is not None
     return is_unwinding or is_ordered(failed, failure.tick, branch)
 
@@ -204,6 +210,8 @@ class Reactions:
         for name, each in stored.items():
             if name.startswith(FAILED):
                 outcome = stored.get(each.value)
+                # If the error itself is stored, every replay raises it, and so
+                # repeats the reactions.
                 if outcome is None or not is_raised(outcome.value):
                     failing[each.value] = None
             elif failing:
@@ -244,6 +252,7 @@ def encode_error(error: Exception, context: ExecutionContext) -> dict[str, Any]:
     record |= script_field(module)
     with suppress(Exception):  # this runs the user's code, such as `__str__`
         if (state := _whole_state(error, masker)) is not None:
+            # A replay that has not imported the class raises its nearest base instead.
             return {**record, "state": state, "bases": bases_of(error)}
     with suppress(Exception):
         parts = msgspec.msgpack.decode(msgspec.msgpack.encode(Copier(masker).error(error)))
@@ -266,6 +275,7 @@ def _whole_state(error: Exception, masker: Masker | None) -> Any:
     # `encode_error` then falls back on a copy, which is cut and masked.
     if len(encoded) > _MAX_STATE_BYTES or (masker is not None and masker.mask(text) != text):
         return None
+    # The error is rebuilt as a replay would. A class with hidden state fails this comparison.
     copy = _rebuild(msgspec.msgpack.decode(encoded), [], script=kind.__module__)
     return state if type(copy) is kind and _describe(copy) == text else None
 

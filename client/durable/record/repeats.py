@@ -32,6 +32,7 @@ class Repeats:
 
     def rewind(self) -> None:
         """Begin a replay of all items so far."""
+        # This runs again when middleware calls the handler again within one lease.
         self._places: defaultdict[int, list[int]] = defaultdict(list)
         """Those of the stored items that no write has matched, by digest."""
         for place, digest in enumerate(self._digests):
@@ -52,10 +53,13 @@ class Repeats:
             if is_live:
                 self._doubtful.setdefault(branch, []).append(item)
         elif is_live or self._has_departed:
+            # The branch has left the stored items, so its later live writes must
+            # match none of them.
             self._next_place[branch] = len(self._digests)
             return self._added([*self._doubtful.pop(branch, ()), item])
         else:
             self.stand_ins.append(item)
+        # More stand-ins than stored items cannot all be repeats, so they are written as new.
         if len(self.stand_ins) <= self._unmatched:
             return []
         items = self.stand_ins

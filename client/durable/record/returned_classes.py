@@ -53,6 +53,8 @@ def decode_returned(kind: ValueType, stored: Any) -> Any:
 
 
 def _allows(kind: ValueType, value: Any) -> bool:
+    # An annotation that the value does not fit stays an error.
+    # Only models are exempt, since SDKs return them unvalidated.
     return kind.kind is Any or type(value) in filter(is_model_class, members(kind.kind))
 
 
@@ -64,6 +66,7 @@ def _encode(value: Any) -> dict[str, Any]:
         return {kind.__name__: list(map(_encode, value))}
     if kind is dict and all(type(key) is str for key in value):
         return {"dict": {key: _encode(each) for key, each in value.items()}}
+    # `Model[int]` cannot be found by its name, but its generic class can.
     if is_model_class(kind):
         kind = kind.__pydantic_generic_metadata__["origin"] or kind
     name = f"{stored_module(kind)}:{kind.__qualname__}"
@@ -74,6 +77,7 @@ def _encode(value: Any) -> dict[str, Any]:
     try:
         return {**named, "value": encode_value(value_type(kind), value)}
     except _UNFIT:
+        # Private attributes are no fields, so the replay would silently lack them.
         if not is_model_class(kind) or value.__pydantic_private__:
             raise
     fields = {field: _encode(each) for field, each in value}
@@ -118,6 +122,7 @@ def _find(name: str, script: str | None) -> type:
     module = module_here(module, qualname, script)
     if (package := module.partition(".")[0]) not in sys.modules:
         raise ValueError(f"it is a {name}, so import {package} at module level")
+    # Importing a module such as `package.__main__` would run a program.
     if module in sys.modules or ".__" not in module:
         with suppress(ImportError, AttributeError):
             if isinstance(kind := pkgutil.resolve_name(f"{current_name(module)}:{qualname}"), type):

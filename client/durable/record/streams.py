@@ -165,10 +165,12 @@ class StreamWriter:
         check_stream_name(stream)
         try:
             packed = _pack(value, value_type)
+        # The run fails even if the task catches this, because its readers would miss an item.
         except InvalidRequest as error:
             self._decision.fail(f"an item of stream {stream!r} cannot be stored: {error}")
         self._context.raise_if_lost()
         writer, function = _FUNCTION.get()
+        # A thread that a function has started inherits no context variables.
         if writer is not self:
             function = self._only_running() if EXECUTION.get(None) is None else None
         if function is None and self._decision.suspension is not None:
@@ -180,6 +182,7 @@ class StreamWriter:
                 raise CheckpointError("a stream was written after its handler had ended")
             if function is None:
                 self._write_own(stream, packed)
+            # A thread may outlast its failed call. Its items must not join those of the next try.
             elif self._may_write.get(name := function[0]) == function:
                 self._with_items.add(name)
                 self._add(name, stream, packed)
@@ -316,6 +319,7 @@ class StreamWriter:
             self._handler_call = object()
             self._reached.clear()
             self._held.clear()
+            # The handler starts again from its last checkpoint, so it writes the later items anew.
             for source in self._unkept:
                 self._discard(source)
             self.keep()
@@ -354,6 +358,8 @@ class StreamWriter:
                 run_sync(self.flush(True))
         if self.is_flushed:
             return outcome
+        # A replay after a suspension would skip functions whose items are lost, so the run must
+        # fail or be released instead.
         self._decision.withdraw()
         if self._error is not None and isinstance(outcome, Exception):
             return outcome
@@ -378,6 +384,7 @@ class StreamWriter:
             change = unsent[0]
             if not isinstance(change, str):
                 batch.items.append(change)
+                # A character of a checkpoint's name takes at most 4 bytes.
                 size += len(change.value) + len(change.stream) + 4 * len(change.source)
             elif batch.items or len(batch.discard) >= _MAX_DISCARDS:
                 break  # an append discards before it adds

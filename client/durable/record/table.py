@@ -126,6 +126,7 @@ class CheckpointTable:
 
     def key_of(self, name: str) -> str:
         """Return the idempotency key of a checkpoint."""
+        # A restart begins a new generation, whose calls reuse the names but must get new keys.
         prefix = f"{self._context.idempotency_key}/{self._generation}"
         if not self._generation and (origin := self.stored.get(CONTINUED_CHECKPOINT)):
             prefix = origin.value.get("keys", prefix)  # the original's last step may have run
@@ -149,6 +150,7 @@ class CheckpointTable:
                 unstored.popitem(last=False)
 
     def _key_of_value(self, call: DurableCall) -> str:
+        # With the hash in the key, a call with other arguments does not get the kept value.
         return f"{self.key_of(call.name)}/{call.call_hash}"
 
     def is_settled(self, name: str) -> bool:
@@ -174,6 +176,8 @@ class CheckpointTable:
         # A replay skips the function of a stored checkpoint, so its items must be stored first.
         await self.streams.flush(blocking)
         times = self.arrivals_ms.get(item.message) if item.message else None
+        # A new receive takes the oldest message.
+        # With `until_ms`, `receive_in_time` has removed its arrival already.
         if times and item.until_ms is None and call.name not in self.stored:
             times.popleft()
         try:
@@ -181,6 +185,7 @@ class CheckpointTable:
         except LeaseLost as error:
             context.lose(error)
             raise
+        # The handler is ending without its step, so its outcome must not be reported.
         except ExecutionCancelled:
             context.forfeit()
             raise
@@ -201,6 +206,7 @@ class CheckpointTable:
         self.stored[call.name] = stored
         if stored.remaining_ms and call.name.startswith(DEADLINE):
             self.deadlines_s[call.name] = self._writer.clock() + stored.remaining_ms / 1_000
+        # `RecordedOrder` lists these explicitly, because the table's order does not show theirs.
         if blocking or result.verdict != "accepted" or not self._writer.is_in_order():
             self.unordered.add(call.name)
         if result.verdict == "accepted":
@@ -246,6 +252,7 @@ class CheckpointTable:
         """A cluster below feature level 10 cannot drop, which these facts can do without."""
         is_learned = call.name.startswith(LEARNED)
         is_full = isinstance(why, TooLarge) and call.name not in self._too_large
+        # Stored reads are only a fallback, so they give way before the task's own write fails.
         if is_full and (is_learned or any(x.startswith(LEARNED) for x in list(self.stored))):
             self._too_large.add(call.name)
             closed = await self._close_read_log(blocking)
@@ -352,6 +359,7 @@ class CheckpointTable:
         is_outdated = reads is not None and reads.start_over(is_snooze)
         is_due = (enqueues and enqueues.unstored) or self.has_queued(REFUSED_CODE)
         is_due = is_due and not is_snooze and (has_failed or self._context.may_finish)
+        # Without a stored step the next run is no replay, and starts from the top like any retry.
         if not ((is_due or is_outdated) and has_progress(list(self.stored))):
             return
         for name in list(self._due):
@@ -388,6 +396,7 @@ class CheckpointTable:
 
 def _is_value(stored: Checkpoint) -> bool:
     is_fact = is_internal(stored.name) and stored.kind == "value"
+    # A restart's value is the task's data, although its name is internal.
     return not is_fact or stored.name == RESTART_CHECKPOINT
 
 

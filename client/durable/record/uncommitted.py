@@ -31,9 +31,12 @@ class SessionWatch:
             from timeball.client.outbox.adapters.django import open_transactions
 
             self._wrappers = ExitStack()
+            # A transaction that the function opens itself has ended with it, and needs no watch.
             for connection in open_transactions():  # these outlast the function
                 self._wrappers.enter_context(connection.execute_wrapper(self._execute))
         if observe_sqlalchemy():
+            # Beside other branches, changes in an existing session may be theirs,
+            # so those are ignored.
             self._writes = SqlAlchemyWrites(is_alone=self._is_alone())
 
     def __exit__(self, error_class: object, *_: object) -> None:

@@ -20,6 +20,7 @@ from timeball.client.messages import CheckpointResult, CheckpointWrite
 from timeball.client.runtime.lasting_pool import LastingPool
 from timeball.client.transport.scopes import ContextValue, PerProcess
 
+# A process builds a new writer for each job, so these values must outlast the writer.
 _UNSTORED_IN_PROCESS: OrderedDict[str, Any] = OrderedDict()
 _sender = PerProcess(partial(LastingPool, 1, "timeball-stream"))
 """Its thread starts with the first item, and serves all later handlers of the process."""
@@ -65,6 +66,8 @@ class RunWriter(NamedTuple):
             if self.background is not None:
                 return self.background(item)
             future.set_result(self.blocking(item))
+        # A closed loop or pool raises RuntimeError.
+        # `StreamWriter` handles all errors in one callback.
         except (TimeballError, RuntimeError) as error:
             future.set_exception(error)
         return future

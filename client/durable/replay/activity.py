@@ -78,6 +78,7 @@ class BranchActivity:
     def are_threads_working(self, besides: Iterable[threading.Thread] = ()) -> bool:
         """Whether a thread that is not in a durable wait can make progress."""
         parked = self._parked.copy().values()
+        # Other threads add and remove their waits meanwhile, so these are copies.
         blocked = self._threads.blocked.copy()
         waiting = {
             threading.current_thread(),

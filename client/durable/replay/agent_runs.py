@@ -115,6 +115,7 @@ class AgentRuns:
         receive, tick = self._last_alone
         ticks = _start_ticks(run.work or run.branch)
         is_beside = any(began < tick for began in ticks) and self._was_alone(receive, run)
+        # An agent's first checkpoint is its prompt, so its position shows when the run began.
         is_new = f"{name}/prompt" not in self._table.stored or self._is_newer(name, receive)
         if is_beside and is_new:
             self._doubt(receive, _BESIDE.format(name))
@@ -124,6 +125,7 @@ class AgentRuns:
         if run := self._recent.get(name):
             run.waiting = _waiting_for(run.branch)
             run.end_tick = next(TICKS)
+        # The runs inside it are not listed, so a deploy may change how an agent uses other agents.
         for other in list(self._recent):
             if other.startswith(f"{name}/"):
                 self._recent.pop(other, None)
@@ -154,6 +156,8 @@ class AgentRuns:
         if name not in self._table.stored:
             found = [own, every, self._is_main(branch)]
             if (own or every or name in self._facts) and self._facts.get(name) != found:
+                # The token lets a later lease store another fact for the receive,
+                # since a first write wins.
                 fact = f"{AFTER_AGENTS}{self._context.token}-{digest_of(name)}"
                 self._table.add_value_fact(fact, [name, *found])
         elif self._differences.is_checked:
@@ -167,6 +171,7 @@ class AgentRuns:
             if place_of(self._table.stored[name]).is_alone or earlier_every is not None:
                 self._last_alone = name, next(TICKS)
             for key, run in self._recent.copy().items():
+                # A run in `earlier_own` had preceded this receive when that was stored.
                 if run.is_checked and key not in earlier_own and self._is_newer(key, name):
                     self._check_run(
                         name=key,

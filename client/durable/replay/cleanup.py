@@ -68,6 +68,8 @@ class CleanupPoint:
         self._allowed: set[str] = set()
         self._clock = clock
         self._called_s = clock()
+        # Calls after `$cleanup` are those of an earlier try of the clean-up,
+        # which come after the cancellation.
         earlier = takewhile(CLEANUP_CHECKPOINT.__ne__, list(table.stored) if self.is_due else ())
         self.unmade = {name for name in earlier if not is_internal(name)}
         """The calls from before the cancellation that this run has yet to make."""
@@ -81,6 +83,7 @@ class CleanupPoint:
         """Record that the cancellation is raised."""
         self.has_begun = True
         self.unmade.clear()
+        # The fact is stored before the clean-up's first call, where a later replay finds it.
         self._table.add_value_fact(CLEANUP_CHECKPOINT, True)
 
     def cancel_early(self, task: Task) -> None:
@@ -107,6 +110,7 @@ class CleanupPoint:
         if (stored := self._table.stored.get(call.name)) is None:
             if self.allows_new(blocking):
                 self._allowed.add(call.name)
+        # The stored wait has ended with the cancellation, and the first write of a name wins.
         elif is_interrupted(stored) and not has_stored_end(call.name) and is_in_finally():
             call.name = f"{AGAIN}{digest_of(call.name)}"
             self._allowed.add(call.name)
@@ -119,6 +123,7 @@ class CleanupPoint:
 
     def stops(self, calls: Sequence[DurableCall]) -> bool:
         """Whether a call, or the calls of one `first`, must end with the cancellation."""
+        # Entering a time limit has no effect, so the replay goes on to the calls in its block.
         if not self.is_due or isinstance(calls[0], DeadlineCall):
             return False
         return any(self._stops(call.name) for call in calls)

@@ -34,6 +34,7 @@ class HeadStart:
     def add_call(self, change: int) -> None:
         """Count a call that begins (1) or ends (-1) work that a replay skips."""
         now_s = self._writer.clock()
+        # A replay skips the time in calls. Calls may overlap, so only the time without any counts.
         if not self._calls:
             self._outside_s += now_s - self._since_s
         self._since_s = now_s
@@ -42,6 +43,7 @@ class HeadStart:
     def is_too_late_to_suspend(self, waits: Iterable[str]) -> bool:
         """Whether a replay would not be over by the first deadline."""
         length_s = self._length_s()
+        # Once a deadline is well past, staying in the worker can no longer make it punctual.
         return length_s > 0 and -_MARGIN_S < self._first_deadline(waits)[0] <= length_s + _MARGIN_S
 
     def queue_resumption(self, waits: Iterable[str]) -> list[str]:
@@ -49,7 +51,9 @@ class HeadStart:
         if not (length_s := self._length_s()):
             return []
         left_s, deadline = self._first_deadline(waits)
+        # A slower run needs an earlier resumption, and a stored name cannot be written again.
         name = f"{RESUME}{digest_of(deadline)}-{length_s}"
+        # If that wait has ended, this run is the early resumption, and must not wait for it again.
         if not length_s < left_s < math.inf or self._table.is_settled(name):
             return []
         timeout_ms = int(1_000 * (left_s - length_s))

@@ -97,6 +97,7 @@ class Idleness:
         """Send the next request, if it is due."""
         if not self._writer.can_watch or (blocking and time.monotonic() < self._due_s):
             return
+        # A watch must not make the run idle again while a call is asking for its slot back.
         if self._returning or not self._asking.acquire(blocking=False):
             return
         try:
@@ -121,6 +122,7 @@ class Idleness:
         A paused cluster keeps the run idle. It still sees the outcome of a wait in time, so that
         a message is not lost to a time limit, but its next call waits here until the pause ends.
         """
+        # The run stops waiting a little early, to leave time for the request and the outcome.
         by_s = self._writer.clock() + within_s - 2 * _MAX_S
         self._returning.append(None)
         try:
@@ -155,6 +157,7 @@ class Idleness:
         self._behind_request.add(ended := loop.create_future())
         timer = loop.call_later(within_s, wake, ended)
         try:
+            # The request may have ended before this future was added, and would then never wake it.
             if self._asking.locked():
                 await ended
         finally:
@@ -168,6 +171,8 @@ class Idleness:
 
     async def _ask(self, activity: ActivityName | None, blocking: bool) -> None:
         context = self._context
+        # A watch that heeds pauses tells the cluster that this worker can wait,
+        # and may be kept idle.
         watch = PauseHeedingWatch(tuple(islice(self._names.copy(), MAX_WATCHED)), activity)
         item = CheckpointWrite(context.execution_id, context.token, WATCH_CHECKPOINT, watch=watch)
         result = self._writer.blocking(item) if blocking else await self._writer.awaited(item)

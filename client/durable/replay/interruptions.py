@@ -168,6 +168,7 @@ class Interruptions:
             self._overtaken.subtract(self._expired.pop(timer.name))
             self._to_fire.pop(timer, None)
             self.on_expiry(expiry_of(timer), False)
+        # A timer that has interrupted nothing, such as a library's own, needs no record.
         elif timer.name and (enclosed or timer.task.cancelling() > cancellations):
             self._new_expiries[timer.name] = enclosed
             self.on_expiry(expiry_of(timer), True)
@@ -226,12 +227,14 @@ class Interruptions:
         unmade = [x for x in receives if x not in self._table.made and not is_internal(x)]
         for start in range(0, len(unmade), _NAMES_PER_VALUE):
             names = unmade[start : start + _NAMES_PER_VALUE]
+            # The "$" keeps this name apart from that of a real cancellation of the same call.
             self._table.add_value_fact(CANCELLED + digest_of(f"${names[0]}"), [], drop=names)
 
     def queue_deadlines(self, timers: Iterable[HandlerTimer]) -> list[str]:
         """Queue the ends of named timers that enclose a wait. Return the names of those facts."""
         names = []
         for timer in timers:
+            # A cancellation of the job has ended that deadline, so a clean-up cannot wait for it.
             if (stored := self._table.stored.get(DEADLINE + timer.name)) and is_interrupted(stored):
                 continue
             left_s = timer.when - timer.task.get_loop().time()
@@ -287,6 +290,8 @@ class Interruptions:
         return DEADLINE + names[sum(not x.name for x in alike)] in self.unfound
 
     def _next_name(self, timer: HandlerTimer, call: str) -> tuple[str, str]:
+        # A library's timer has no identity, so its name comes from what a replay repeats: the first
+        # call in its block, its callback, and its number among those alike.
         key = f"{call}/{timer.callback_name}"
         return key, digest_of(f"{key}/{self._named[key] + 1}")
 
@@ -311,6 +316,8 @@ class Interruptions:
         if not any(x.callback == timer.callback and x.when != timer.when for x in self._restored):
             return
         owner = type(getattr(timer.callback, "__self__", None)).__name__
+        # Only the limits of asyncio and anyio can be moved.
+        # Before the last stored call, the replay merely repeats an earlier move.
         if owner in ("Timeout", "CancelScope") and not self._table.unmade_calls():
             self._context.warn(
                 "the deadline of a time limit of asyncio or anyio is moved after a suspension. It "
@@ -495,6 +502,7 @@ class Interruptions:
     def missed_deadline(self) -> CheckpointError | None:
         """Return the error for a replay that has beaten a timer which had interrupted the task."""
         for timer, call in self._to_fire.items():
+            # With no call to hold, nothing has made the replay wait for this timer.
             if not (timer.is_live or self._expired[timer.name]):
                 what = f"a time limit around the durable call {call!r} expired"
                 return self._error(what, EXPIRED + timer.name)

@@ -55,6 +55,7 @@ class RecordedOrder:
         """Start the record, because these calls overlap."""
         table = self._table
         self.has_begun = True
+        # No order was recorded for these, so `sequencer` releases them by the cluster's time.
         self.earlier = set(filter(table.is_settled, list(table.stored)))
         names = dict.fromkeys([*table.stored, *unfinished])
         self._add_fact(_BEGIN, [name for name in names if name not in self.earlier])
@@ -107,11 +108,13 @@ class RecordedOrder:
                 chain.insert(name, chain.last)
             elif stored.kind != "value":  # it was dropped after it was listed, and made again
                 chain.remove(name)
+        # The call that a list names has ended before that list was stored.
         last_ms = table[self._latest].end_ms if self._latest else 0
         self.sequence = [x for x in chain.names() if x in table and _has_ended(table[x], last_ms)]
 
 
 def _is_implied(stored: Checkpoint) -> bool:
+    # An error is stored only when the task goes on, so its place in the table is not its outcome's.
     return stored.kind == "value" and not is_internal(stored.name) and not is_raised(stored.value)
 
 
@@ -134,6 +137,7 @@ class _Chain:
     def insert(self, name: str, after: str) -> None:
         if name != after:
             self.remove(name)
+            # The predecessor may have been dropped from the table since, as a loser of `first` is.
             after = after if after in self._next else self.last
             following = self._next[after]
             self._next[after] = name

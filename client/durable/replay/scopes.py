@@ -42,6 +42,7 @@ class Scopes:
     def next_name(self, name: str) -> str:
         """Return "name", then "name 2" and so on. It skips one that was asked for as it is."""
         number = next(self._numbers[self.qualify(name)])
+        # "name 2" is counted too, so that a task which asks for that very name gets another.
         numbered = name if number == 1 else self.next_name(f"{name} {number}")
         self.series[self.qualify(numbered)] = self.qualify(name)
         return numbered
@@ -88,6 +89,8 @@ class Scopes:
         valid = path.encode(errors="replace").decode()
         if valid == path and len(path) <= MAX_NAME and not is_internal(path):
             return path
+        # Agents name scopes after any text, so a bad path is replaced rather than refused.
+        # The digest is part of stored names, and must not change.
         digest = hashlib.sha256(path.encode(errors="surrogatepass")).hexdigest()[:_DIGEST_CHARS]
         # Names that start with "$" are Timeball's own records.
         start = valid[:_KEPT_CHARS].lstrip("$")
@@ -108,6 +111,7 @@ class Scopes:
         """
         if not (around := passive_around(waiting)):
             return set(), set()
+        # Later scopes overwrite earlier ones, so each branch gets its innermost.
         entered = {branch: scope for scope, branch in list(self._open.items())}
         tasks = list(tasks)
         entered |= self._adopted(tasks, around, entered)

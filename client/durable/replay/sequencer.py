@@ -123,6 +123,7 @@ class Sequencer:
 
     def note_overlap(self, task: Task) -> None:
         """Record that a call begins while another is unfinished."""
+        # A lone branch cannot race, so it does not pay for the write of `$order`.
         if not (self.order.has_begun or branches.is_alone(task)):
             self.order.begin(self._interruptions.unfinished)
 
@@ -143,6 +144,8 @@ class Sequencer:
             return is_alone
         if not branches.is_alone(task):
             return False
+        # A lone branch will never make the calls that precede this one, so they
+        # are given up at once.
         if name in self._ahead:
             while self._advance() != name:
                 pass
@@ -218,6 +221,7 @@ class Sequencer:
 
     def max_wait_s(self, timers: Iterable[HandlerTimer]) -> float:
         """Return how long to wait for the record: well short of the first of these limits."""
+        # Waiting for the record must never be what makes the attempt or a time limit expire.
         timeout_s = self._context.delivery.timeout_ms / 1_000 or math.inf
         limit_s = min(map(self._interruptions.time_left_s, timers), default=math.inf)
         return min(MAX_REPLAY_WAIT_S, timeout_s / 4, limit_s / 2)
@@ -265,6 +269,7 @@ class Sequencer:
         loop = self._loop()
         activity = branches.activity(self._task)
         quiet = quiet + 1 if activity == earlier else 1
+        # The task reacts to one outcome before it gets the next, as it did in the earlier run.
         if self.waiting and quiet < _QUIET_CHECKS and checks < _MAX_CHECKS:
             self._step = loop.call_soon(self._check, activity, quiet, checks + 1)
             return
@@ -289,6 +294,8 @@ class Sequencer:
             # A wide fan-out is released in groups, so that a replay stays linear.
             self._replayed_ms = earlier[len(earlier) // 8].end_ms + _SAME_TIME_MS
             return [each for each in earlier if each.end_ms <= self._replayed_ms]
+        # The replay had given up on these.
+        # They have a place already, so they are not recorded again.
         if skipped := [each for each in unsorted if each.name in self._placed]:
             return skipped[:1]
         while not self._waits_for_record and (name := self._head()) and name not in self.waiting:

@@ -121,6 +121,7 @@ class TimeLimits:
             self.interruptions.timers_around(call.name, task)  # a replay names them alike
         has_ended = ENDED_PREFIX + key in self.table.stored
         self.on_entry(call, has_ended)
+        # The block has once finished in time, so its replay gets no limit, however late it is.
         if has_ended:
             return ""
         stored = self.table.stored.get(call.name)
@@ -185,6 +186,7 @@ class TimeLimits:
         if not (over and ready) or any(map(interruptions.must_expire, over)):
             return None
         call = min(ready, key=lambda each: arrivals[each.given_name][0])
+        # All limits around the call count, so the message must precede the earliest.
         if arrivals[call.given_name][0] > min(stored[DEADLINE + key].end_ms for key in over):
             return None
         call.arrived_ms = arrivals[call.given_name].popleft()
@@ -211,6 +213,7 @@ class TimeLimits:
         for limit in self.around():
             if limit.update(()):
                 raise limit.expire_by_raising()
+            # The snooze ends by the deadline, so that the next run can expire in time.
             delay_ms = min(delay_ms, limit.left_ms())
         return delay_ms
 
@@ -319,6 +322,8 @@ class TimeLimit:
         deadline = self._stored[self.call.name]
         if deadline.remaining_ms:
             ended = (self._stored[x.name] for x in calls if self.owner.table.is_settled(x.name))
+            # A wait that the cluster has ended after the deadline proves it over,
+            # whatever this clock says.
             is_later = any(x.kind != "value" and x.end_ms > deadline.end_ms for x in ended)
             if is_later or self.owner.clock() >= self._ends_s:
                 self._stored[deadline.name] = deadline = replace(deadline, remaining_ms=0)
@@ -399,6 +404,8 @@ class TimeLimit:
         loop = asyncio.get_running_loop()
         assert task is not None
         left_s = self._ends_s - self.owner.clock()
+        # The timer's own time is only the last resort.
+        # `_check` fires it once the replay has caught up.
         latest_s = loop.time() + max(left_s, _CATCH_UP_S)
         self._timer = timer = HandlerTimer(task, latest_s, self._cancel, (task,))
         timer.name = self._key

@@ -273,6 +273,7 @@ class Waits:
     def _cancel(self, roots: set[asyncio.Task[Any]]) -> None:
         """Cancel the handler's task, and later the branches that this has not reached."""
         cleanup = next(iter(self._to_cancel.values()))
+        # The first cancellation goes to the handler, so that it unwinds as in a real cancellation.
         for task in list(self._to_cancel if cleanup.has_begun else roots):
             task.cancel(WHY)
         cleanup.begin()
@@ -288,6 +289,7 @@ class Waits:
         self._branches.add(task)
         try:
             await self._park([name], math.inf, sequencer.wait(name, task), is_held=True)
+            # `wake_parked` wakes every parked call, so a wake-up alone is no release.
             while name in sequencer.waiting:
                 await self._park([name], math.inf, sequencer.wait(name, task), is_held=True)
         finally:
@@ -382,8 +384,10 @@ class Waits:
         """Whether a new async call is a sleep that keeps its slot."""
         if call.kind != "sleep" or stored.status != "pending":
             return False
+        # A pause must stop the run, but a loop of short sleeps would go on in its worker.
         if self._writer.handover_of(self._context.token) == "paused":
             return False
+        # Only a delay can be timed here. A sleep until a datetime depends on the cluster's clock.
         is_short = 0 < call.poll().get("delay_ms", 0) <= MAX_STAY_MS
         return is_short and self._writer.may_stay(self._context)
 
@@ -559,6 +563,8 @@ class Waits:
 
     def _timers(self) -> list[HandlerTimer]:
         """Return the timers around the parked calls, and all that are declared."""
+        # An unnamed timer is named after a call, so the order must not depend on
+        # which parked first.
         parked = sorted(self._parked.values(), key=lambda each: min(each.names))
         around = self._interruptions.timers_around
         timers = {timer: None for x in parked for timer in around(min(x.names), x.task)}
@@ -577,6 +583,8 @@ class Waits:
         deadlines += self._head_start.queue_resumption(deadlines + self.activity.waiting_names())
         self.before_suspending()
         order = self.sequencer.order
+        # A replay sorts delivered outcomes alike, so their order needs a write
+        # only if the run had an effect.
         if self._table.collect_facts() or self._decision.has_written or not order.is_as_delivered:
             order.queue_facts()
         if self._table.collect_facts() and not self._table.is_refused:
@@ -607,6 +615,8 @@ class Waits:
     def _suspend_blocking(self, names: list[str]) -> NoReturn:
         decision = self._decision
         with self._lock:
+            # Another thread has decided first.
+            # The execution must resume for this thread's waits too.
             if (earlier := decision.suspension) is not None and earlier.waiting_for:
                 decision.suspend(self._waiting_for([*earlier.waiting_for, *names]), earlier)
             decision.suspend(
@@ -619,6 +629,7 @@ class Waits:
 
     def _waiting_for(self, names: list[str]) -> Suspension:
         if self._leaving:
+            # A handover is due again at once, unless the cluster needs time to make room.
             return self._decision.report(delay_ms=FULL_QUEUE_MS if self._table.is_refused else 0)
         if self._idleness.is_evicted:
             return self._decision.report(delay_ms=_EVICTED_MS)

@@ -74,9 +74,11 @@ class TransactionCall(ValueCall):
         try:
             with SessionWatch(self.given_name, partial(runs_alone, blocking), _OTHER_SESSION):
                 return await (self._run(self._apply, True) if blocking else self._apply_in_task())
+        # These are Timeball's own refusals, which a lookup of the row could not overturn.
         except (CheckpointError, CheckpointMismatch):
             raise
         except Exception as error:
+            # The run cannot go on from this error anyway, and the next one finds the row.
             if self._context.must_stop:
                 raise
             # The commit may have succeeded although it has raised, as when its response is lost.
@@ -148,6 +150,7 @@ class TransactionCall(ValueCall):
             # A result that cannot be stored must fail before the commit, while it still rolls back.
             await check_room(self._context, self.name, fields["value"], self._has_store)
             await row.finish(transaction, fields)
+            # A stop that came while the function ran must roll back. After this check, it commits.
             self._raise_if_stopped()
         self._is_committing = True
         return fields
@@ -193,8 +196,11 @@ class TransactionCall(ValueCall):
             try:
                 return await self._commit(work)
             except Exception as error:
+                # The conflict has rolled everything back, so the function can run
+                # again without using an attempt.
                 if sqlstate_of(error) not in _CONFLICTS:
                     raise
+            # A generator of its own leaves the task's `random` state alone.
             pause_s = Random().uniform(0, max_pause_s)
             if self._is_async:
                 await asyncio.sleep(pause_s)
@@ -206,6 +212,7 @@ class TransactionCall(ValueCall):
         async with AsyncExitStack() as stack:
             stack.enter_context(self._real_io())
             return await work(await begin(self._database, self._is_async, stack))
+        # An exit stack may swallow an error, and the call must not then seem to have committed.
         raise RuntimeError(f"transaction {self.name!r} was rolled back")  # by `psycopg.Rollback`
 
     def _real_io(self) -> AbstractContextManager[None]:

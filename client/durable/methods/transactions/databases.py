@@ -44,6 +44,7 @@ async def begin(database: Any, is_async: bool, stack: AsyncExitStack) -> Transac
     if hasattr(database, "session_factory") and hasattr(database, "registry"):
         return await _begin_scoped(database, is_async, stack)
     if not hasattr(database, "rollback"):  # a connection may be in use by other tasks
+        # A SQLAlchemy engine has a dialect, and a psycopg pool has `getconn`.
         if hasattr(database, "dialect"):
             return await _begin(database.connect, is_async, stack)
         if hasattr(database, "getconn") and hasattr(database, "connection"):
@@ -82,6 +83,7 @@ async def _begin(connect: Callable[[], Any], is_async: bool, stack: AsyncExitSta
     except TypeError:
         got = f"{type(connection).__module__}.{type(connection).__name__}"
         raise CheckpointTypeError(f"{_EXPECTED}; it has returned {got}") from None
+    # SQLAlchemy's connections and sessions have `begin`. The last case is psycopg's.
     if hasattr(connection, "begin"):
         if connection.in_transaction():
             raise CheckpointError(f"{_NESTED}; pass the engine or the sessionmaker itself")
@@ -115,6 +117,7 @@ async def _begin_scoped(scoped: Any, is_async: bool, stack: AsyncExitStack) -> T
         is_new = not scoped.registry.has()
         session = scoped()
         turn = session.info.setdefault(__name__, threading.RLock())
+    # A session is not thread-safe, so those calls take turns until the stack has committed.
     stack.enter_context(turn)
     if is_new and is_async:  # its scope may be the asyncio task of this call, which now ends
         stack.push_async_callback(scoped.remove)

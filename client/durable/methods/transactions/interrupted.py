@@ -50,6 +50,7 @@ class InterruptedTransactions:
         except GeneratorExit:
             raise
         except BaseException:
+            # No lookup is needed if the call has failed for certain, or if the task cannot go on.
             if not (call.has_failed or self._decision.is_made or self._context.must_stop):
                 resolved: Future[None] = Future()
                 # A cancelled waiter in `wrap_future` would otherwise cancel it for all of them.
@@ -75,6 +76,7 @@ class InterruptedTransactions:
         for resolved in list(self._in_doubt):
             if not blocking:
                 await asyncio.wrap_future(resolved)
+            # A blocking call on an event loop must not wait, because the lookup may need that loop.
             elif current_loop() is None:
                 resolved.result()
         self._decision.raise_if_made()
@@ -90,6 +92,8 @@ class InterruptedTransactions:
                     self._table.collect_facts()
                     await self._table.store_facts(blocking)
         finally:
+            # It has committed, or nobody can tell.
+            # Either way the task must not see the interruption.
             if not call.has_failed:
                 self._decision.suspend(self._decision.report(delay_ms=delay_ms))
             self._in_doubt.discard(resolved)

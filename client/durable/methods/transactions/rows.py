@@ -19,6 +19,7 @@ from timeball.client.durable.record.calls import Fields
 from timeball.client.errors import LeaseLost
 from timeball.client.runtime.sqlstate import sqlstate_of
 
+# Only a failed row is taken over. The token lets a lease try again, and bars older ones.
 _TAKE = (
     "INSERT INTO timeball_transactions AS t (key, token, state, call_hash) VALUES (?, ?, ?, ?) "
     "ON CONFLICT (key) DO UPDATE SET token = excluded.token, state = excluded.state, "
@@ -44,6 +45,7 @@ class Row(NamedTuple):
         self, transaction: Transaction, state: Literal["open", "failed"]
     ) -> Fields | None:
         """Give the row this state, or else return the checkpoint that it has committed."""
+        # `finish` releases this savepoint, to prove that the transaction is still the same.
         await transaction.execute(_SAVEPOINT, ())
         if await transaction.execute(_TAKE, (self.key, self.token, state, self.call_hash)):
             return None

@@ -21,6 +21,7 @@ async def check_room(
     stored = context.start_durable().stored
     # The sizes are cached, so that each transaction does not encode the whole table again.
     known: dict[str, int] = context.notes.setdefault(__name__, {})
+    # A pending checkpoint has no value yet, so its size must not enter the cache.
     checkpoints = [each for each in list(stored.values()) if each.status != "pending"]
     known |= {x.name: len(encode_request(x.value)) for x in checkpoints if x.name not in known}
     size = len(encode_request(value))
@@ -31,6 +32,7 @@ async def check_room(
         reason = f"the execution has {len(stored):,} checkpoints; call `restart` in a long loop"
     elif size <= messages.MAX_PAYLOAD_BYTES and sum(sizes) <= room:
         return
+    # Asking for the store may take a request, while the user's transaction holds its locks.
     elif not await has_store():
         reason = (
             "the cluster holds 1 MiB per value and 16 MiB per execution; return an id instead of "
@@ -47,6 +49,7 @@ async def check_room(
 
 
 def _fits_with_store(sizes: list[int], room: int) -> bool:
+    # Larger values can go to the store, and the cluster then counts only their references.
     moved = [size for size in sizes if size > messages.SMALL_VALUE_BYTES]
     return (
         max(sizes) <= messages.MAX_STORED_BYTES
