@@ -72,6 +72,7 @@ def _task(directory: Path) -> Task[[Item], None]:
                 file.write(f"{len(items)}\n")
         called.update(job.token for job in jobs)
         time.sleep(0.01)
+        # A call that mixes keys fails too, because `per="key"` promises that none does.
         if any(item.is_bad or item.key != items[0].key for item in items):
             raise ValueError("the whole call fails")
 
@@ -88,6 +89,7 @@ async def work(setup: WorkerSetup) -> None:
 async def _kill(workers: WorkerPool, kills: int) -> None:
     for _ in range(kills):
         await asyncio.sleep(KILL_EVERY_S)
+        # A replacement joins the end of the list, so the workers are killed in turn.
         await workers.replace(workers.started[0])
 
 
@@ -98,6 +100,7 @@ async def trial(count: int, keys: int, kills: int, runner: Runner) -> Report:
     workers = runner.workers(work, cluster.urls, 5_000)
     for _ in range(WORKERS):
         await workers.add()
+    # The kills and the clock start with the submit, and must not meet workers that still start.
     async with waiting_for("the workers", STEP_LIMIT_S):
         while len([each async for each in client.workers()]) < WORKERS:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)

@@ -64,7 +64,9 @@ class Report(msgspec.Struct):
             f"the counts are {sorted(counts)}, not {self.jobs}": counts == {self.jobs},
             f"{self.late_left} of {LATE_JOBS} later jobs are left": self.late_left == LATE_JOBS,
             f"{self.idle_lost} jobs of another queue are gone": not self.idle_lost,
+            # Such a run would not show that the next leader continues the action.
             "the cancel ended before the leader was killed": self.killed_at < self.jobs,
+            # The kill causes one election. Any other suggests that the cancel has stalled a leader.
             f"{self.further_elections} further elections": not self.further_elections,
             f"the p99 lag is {self.lag_p99_ms} ms": self.lag_p99_ms < MAX_P99_LAG_MS,
         }
@@ -167,11 +169,13 @@ class Trial:
             )
             now_ms = time.time_ns() // 1_000_000
             leases = claimed.executions
+            # The failover may cause a redelivery. `run` waits for exactly one lag for each job.
             self._lags_ms += [now_ms - one.due_ms for one in leases if one.execution_id not in seen]
             seen.update(one.execution_id for one in leases)
             await client.complete([Success(one.execution_id, one.token) for one in leases])
 
     async def _archived(self, name: str) -> int:
+        # Each node has its own archive, so this client must not fall back to another node.
         async with Client(self._cluster.url(name), timeout_ms=60_000) as client:
             statistics = await client.statistics(queue=RUNAWAY, consistency="strong")
         return statistics.series[0].total.cancelled

@@ -87,6 +87,7 @@ async def measure(callers: int, seconds: float, runner: Runner, nodes: int = 3) 
     client = await runner.client(cluster.urls)
     urls = ",".join(cluster.urls)
     environment = {**os.environ, "TIMEBALL_URLS": urls}
+    # The worker imports this module to find `app`.
     worker = asyncio.create_task(run_timeball("worker", __name__, env=environment))
     try:
         processes = []
@@ -97,6 +98,7 @@ async def measure(callers: int, seconds: float, runner: Runner, nodes: int = 3) 
             processes.append(
                 await caller.start(call_repeatedly, enqueue_note, *arguments, piped=True)
             )
+        # Each caller prints a line after its warm-up, and waits. So they all start together.
         for process in processes:
             assert process.stdout is not None
             await process.stdout.readline()
@@ -126,6 +128,7 @@ async def _run_caller(process: asyncio.subprocess.Process) -> list[float]:
 
 
 async def _until_idle(client: Client) -> None:
+    # A follower that is behind could show empty queues before the last jobs have ended.
     queues = partial(client.queues, consistency="strong")
     while sum([each.scheduled + each.leased async for each in queues()]):  # noqa: ASYNC110
         await asyncio.sleep(_POLL_S)

@@ -35,10 +35,12 @@ from timeball.bench.timetables.trial import timetables
 from timeball.bench.ui.commands import ui
 from timeball.cluster.dev.timeouts import in_time
 
+# The entry points in pyproject.toml name these, so the command line loads them only on demand.
 __all__ = ["bench", "demo"]
 
 _FAULTS = (batches, bulk, capacity, chaos, hangups, history, limits, members, restore, timetables)
 _COSTS = (archive, callers, durable, growth, round_trip, schedule_apply, ui, workflow)
+# `load.commands` defines the group, and has already added the load benchmarks to it.
 for _command in (*_FAULTS, *_COSTS):
     bench.add_command(_command)
 

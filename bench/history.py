@@ -91,6 +91,7 @@ class Trial:
                     worker.cancel()
             for name in cluster.names:
                 self._progress(f"Checking the history of node {name}")
+                # Each node has its own archive, so this client must not fall back to another.
                 async with _client([cluster.url(name)]) as client:
                     report.nodes[name] = await check_node(
                         client, self._execution_ids, since_ms, COMPLETE_WITHIN_S
@@ -118,8 +119,11 @@ class Trial:
                 await asyncio.sleep(_POLL_S)
 
     async def _submit(self, client: Client, total: int) -> None:
+        # Even a small trial takes ten requests for each quarter, so that a fault can fall among
+        # them.
         size = min(MAX_BATCH, self._report.jobs // 40)
         while self._submitted < total:
+            # The submitter waits for the workers, so that no limit on pending jobs refuses any.
             if self._submitted - self._delivered > MAX_BACKLOG:
                 await asyncio.sleep(_POLL_S)
                 continue
@@ -177,6 +181,7 @@ class Trial:
 
 
 def _client(urls: list[str]) -> Client:
+    # A call that fails ends the trial, so each must outlast an election on a busy machine.
     return Client(urls, timeout_ms=120_000, attempt_timeout_ms=30_000)
 
 

@@ -65,6 +65,8 @@ LEASE_MS = 10_000
 EXIT_REMOVED = 5
 _IN_MEMORY = 10_000
 """The default retention of memory. A small trial lowers it to the jobs of one pause."""
+# `history_faults` stands in for the rules left out. Most need the final jobs, which this trial does
+# not list, or a recorded create for each job.
 _RULES = ("early", "double_accepted", "stale_accepted", "tokens", "undelivered", "replicas")
 _SHOWN = 5
 PERIODIC_QUEUE = "periodic"
@@ -161,6 +163,8 @@ class Trial:
 
     async def run(self) -> Report:
         """Raises WaitTimedOut if a step takes longer than `LIMIT_S`."""
+        # The clients here and in the worker's process find the CA and the API key in these
+        # variables.
         os.environ.update(self._cluster.client_environment)
         runner = self._runner
         await runner.enter_async_context(self._cluster)
@@ -175,6 +179,7 @@ class Trial:
         await nodes.idle(LIMIT_S)
         await process.end()
         await self._check(nodes)
+        # The processes stop first, so that their logs are complete.
         await runner.aclose()
         self._check_logs(process)
         return self._report
@@ -192,6 +197,7 @@ class Trial:
         self._report.jobs_per_s = round(self._report.jobs / (time.monotonic() - began))
 
     async def _show_overloads(self, client: Client) -> None:
+        # This only explains a slow run, so its failure does not count as a failed call.
         with suppress(TimeballError):
             for problem in (await client.cluster()).problems:
                 if problem.kind == "overload":
@@ -289,6 +295,7 @@ class Trial:
         """A worker logs a warning when one of its calls fails."""
         lines = process.log.read_text("utf-8", "replace").splitlines()
         self._failed_calls += [f"the worker logged: {line}" for line in lines]
+        # `cluster.names` lacks the removed nodes, whose logs count too.
         for name in ("a", *self._ports):
             errors = self._runner.logged_errors(name)[:_SHOWN]
             self._report.violations += [f"node {name} logged: {error}" for error in errors]

@@ -73,6 +73,7 @@ class MockApi:
         if any(span_s < 1 for span_s in spans):
             self.refused += 1
             return web.Response(status=429)
+        # Only accepted requests use up the API's rate.
         for times, _ in windows:
             times.append(now_s)
         return web.Response()
@@ -121,6 +122,7 @@ async def _submit(client: Client, app: App, seconds: int) -> None:
     call = app.tasks["call"]
     others = range(URGENT_CUSTOMERS, CUSTOMERS)
     urgent = [(customer,) for customer in range(URGENT_CUSTOMERS)] * PER_CUSTOMER * (seconds + 2)
+    # These customers alone cannot use the total rate, so the others make that limit bind too.
     await call.with_options(priority=9).submit_many(client, urgent)
     rounds = (TOTAL - URGENT_CUSTOMERS * PER_CUSTOMER) * (seconds + 2) // len(others)
     await call.submit_many(client, [(customer,) for customer in others] * rounds)
@@ -157,10 +159,12 @@ async def trial(seconds: int, failovers: int, margin_ms: int, runner: Runner) ->
         await cluster.kill(leader.node)
         await nodes.leader(above_term=leader.term)
         gaps.append(time.monotonic() - killed_s)
+        # This does not wait for the node, so that the failovers keep their planned times.
         await cluster.start_node(leader.node)
     runner.show("Calling the API")
     await asyncio.sleep(began_s + seconds - time.monotonic())
     requests = len(api.accepted[""])
+    # No job can start without a leader, so those gaps do not count against the used share.
     led_s = time.monotonic() - began_s - sum(gaps)
     return Report(
         requests=requests,

@@ -84,6 +84,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
             from timeball.client.transport.guards import allowing
 
             urls = marker.args[0] if marker.args else marker.kwargs.get("urls")
+            # This hook spans the set-up and the teardown too, so the test's fixtures are covered.
             stack.enter_context(allowing(None if urls is None else parse_urls(urls)))
         # The marker only configures a fixture. Without one, the test's jobs would go to a real
         # cluster.
@@ -96,6 +97,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
 
 def _forgot_its_fixture(item: pytest.Item) -> bool:
     """Whether a test has a marker of its own for a test cluster, but asks for none."""
+    # A marker on a module or class may also cover tests that need no cluster.
     is_marked = any(marker.name == "timeball" for marker in item.own_markers)
     return is_marked and _FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
 
@@ -111,6 +113,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers", f"{_REAL}(urls=None): the test means to reach a real Timeball cluster"
     )
+    # anyio's plugin runs plain async fixtures, whereas pytest-asyncio has its own decorator.
     _register_cluster(config, "anyio", pytest.fixture)
     if _has_pytest_asyncio(config):
         import pytest_asyncio
@@ -129,6 +132,7 @@ def _has_pytest_asyncio(config: pytest.Config) -> bool:
 
 
 def _register_cluster(config: pytest.Config, loop: str, fixture: Any, **options: str) -> None:
+    # pytest collects fixtures from plugin objects, which can still be registered at this point.
     class AsyncFixture:
         @fixture(name=f"_timeball_{loop}_cluster", **options)  # type: ignore[untyped-decorator]
         async def cluster(self, request: pytest.FixtureRequest) -> AsyncIterator[VirtualCluster]:
@@ -144,6 +148,7 @@ def _register_cluster(config: pytest.Config, loop: str, fixture: Any, **options:
 @pytest.fixture
 def timeball_cluster(request: pytest.FixtureRequest) -> VirtualCluster:
     """A started `VirtualCluster`, in the event loop of an async test. See the `timeball` marker."""
+    # This fixture is synchronous, so that it can choose among the async ones for each test.
     cluster: VirtualCluster = request.getfixturevalue(f"_timeball_{_loop_of(request)}_cluster")
     return cluster
 

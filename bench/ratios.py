@@ -98,6 +98,7 @@ async def measure_workflows(chain: int, fan: int, rounds: int, show: Show) -> li
         trial = _Trial(client)
         async with Worker(client, "default", trial.handle, concurrency=_CONCURRENCY):
             await trial.fan(small)
+            # Each workload runs right beside its baseline, because a host's speed varies.
             for number in range(1, rounds + 1):
                 show(f"Round {number} of {rounds}")
                 delay.baseline_ms.append(await trial.single_submits(chain))
@@ -191,6 +192,7 @@ async def measure_apply(count: int, rounds: int, show: Show) -> list[Ratio]:
 
 
 async def _apply_twice(count: int) -> tuple[float, float]:
+    # Each size needs a new cluster, or the first apply would find schedules that exist.
     async with temporary_cluster() as cluster:
         file = cluster.config.with_name("schedules.toml")
         await asyncio.to_thread(file.write_text, _schedule_file(count))
@@ -202,6 +204,7 @@ async def _apply_twice(count: int) -> tuple[float, float]:
 
 def _schedule_file(count: int) -> str:
     return 'owner = "bench"\n' + "".join(
+        # The schedules fire only once a year, so that their runs hardly disturb the timing.
         f'[schedules.report-{n}]\ncron = "{n % 60} {n // 60 % 24} {n // 1440 % 28 + 1} 1 *"\n'
         f'time_zone = "Europe/Berlin"\ntask = "report"\nargs = {{ customer = {n} }}\n'
         for n in range(count)

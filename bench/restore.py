@@ -77,6 +77,7 @@ class Trial:
                 await self._back_up(old.url(await old.leader()), client)
         new = LocalCluster.in_directory(self._directory / "new", names=NEW_NODES, limits=limits)
         with self._step("restore", "Restoring five nodes"):
+            # Restored nodes form a cluster only with nodes that hold the same state.
             command = ("restore", self._file, "--config", new.config, "--node")
             await asyncio.gather(*(run_timeball(*command, name) for name in NEW_NODES))
         try:
@@ -98,6 +99,7 @@ class Trial:
 
     async def _fill(self, client: Client) -> None:
         total = self._report.pending_jobs
+        # The fillers share this iterator, so each batch is created once.
         starts = iter(range(0, total, MAX_BATCH))
 
         async def fill() -> None:
@@ -145,6 +147,7 @@ class Trial:
 
 
 def _pending_job(number: int) -> NewJob:
+    # No job may come due during the trial: the check expects all of them to be pending.
     schedule = After(delay_ms=_WEEK_MS + number)
     return NewJob(queue=PENDING, payload={"number": number}, schedule=schedule)
 
@@ -161,6 +164,7 @@ async def _load_round(client: Client) -> tuple[list[int], list[int], int]:
 
 
 async def _digest(url: str) -> str:
+    # A digest covers the whole state, and takes long for a large one.
     limit_ms = int(STEP_LIMIT_S * 1000)
     async with Client(url, timeout_ms=limit_ms, attempt_timeout_ms=limit_ms) as client:
         digest = (await client.cluster(digest=True)).state_digest

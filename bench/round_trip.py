@@ -68,6 +68,7 @@ async def measure(jobs: int, runner: Runner) -> RoundTrip:
     urls = (await runner.cluster()).urls
     client = await runner.client(urls)
     environment = {**os.environ, "TIMEBALL_URLS": ",".join(urls)}
+    # The worker imports this module to find `app`.
     worker = asyncio.create_task(run_timeball("worker", __name__, env=environment))
     try:
         await in_time("the worker", _until_served(client), _WAIT_MS / 1_000)
@@ -89,6 +90,7 @@ async def _until_served(client: Client) -> None:
 
 
 async def _time_job(client: Client) -> tuple[float, float, float, float]:
+    # Each job must meet an idle cluster and a claim that already waits.
     await asyncio.sleep(_PAUSE_S)
     began = time.monotonic()
     job = await clock.submit(client)

@@ -51,6 +51,8 @@ def overhead(rate: float, seconds: float, pairs: int) -> None:
 def soak(rate: float, seconds: float, max_mib: int) -> None:
     """Check that memory and disk level off under load, and report the bytes per execution."""
     options = Options(rate=rate, seconds=seconds)
+    # The soak compares the middle third of the run with the last, so an archive that is still
+    # filling by then counts as a leak.
     print_figures("archive", partial(under_load.soak, options, max_mib))
 
 
@@ -63,6 +65,7 @@ def soak(rate: float, seconds: float, max_mib: int) -> None:
 )
 def search(executions: int) -> None:
     """Compare lookups and first pages in two archives of different size. Starts no cluster."""
+    # Only the ratio of the two times has a goal, because absolute times depend on the machine.
     print_figures("archive", partial(searches.compare, executions))
 
 

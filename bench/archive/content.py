@@ -45,10 +45,12 @@ _ARCHIVED_PER_ENTRY = 2_500
 _PENDING_PER_ENTRY = 250
 """An entry of the node's log has the ids of both: first the pending jobs, then the archived."""
 FIRST_ORDER = 10_000_000
+# Pending and archived orders never overlap, so a search for an order has exactly one match.
 _FIRST_PENDING_ORDER = 900_000_000
 _COST_EXECUTIONS = 100_000
 _COST_ROUNDS = 3
 _OPTIONS = Options(task="charge")
+# Retention must remove nothing, because any archived execution may be looked up.
 _LIMITS = commands.RetentionPolicy(7 * 86_400_000, 2**40, 30)
 
 
@@ -131,6 +133,7 @@ def _cost(directory: Path, size: int) -> Figures:
 
     plain = []
     indexed = []
+    # The two sides alternate, and the fastest round of each counts: other load only adds time.
     for number in range(_COST_ROUNDS):
         with _without_index():
             plain.append(measure(f"plain-{number}"))
@@ -219,9 +222,13 @@ async def compare(size: int, directory: Path, show: Show) -> Figures:
             await stack.enter_async_context(sample.cluster)
             session = await stack.enter_async_context(sample.cluster.session())
             await sample.submit(session)
+            # The first search is reported apart, so that the medians below are those of a warm
+            # node.
             first_ms.append(round(await sample.time_ms(session, _GOALS[0], 0.5), 1))
         for number in range(ROUNDS):
             show("Timing", number / ROUNDS)
+            # Reads and sizes alternate, so that a change in the host's speed does not distort a
+            # ratio.
             for key in [(read, sample) for read in _READS for sample in samples]:
                 elapsed_ms = await key[1].time_ms(session, key[0], rng.random())
                 times.setdefault(key, []).append(elapsed_ms)

@@ -59,6 +59,7 @@ class Sample:
     async def fill(self, show: Show) -> None:
         """Write the executions. The next rows are built while the child stores the last."""
         await self.link.connect()
+        # The rows have fixed times in the past, and retention must remove none of them.
         limits = commands.RetentionPolicy(10**12, 10**13, 30)
         pending = self.link.change(commands.Open(str(self._directory), limits))
         for start in range(0, self.size, _PER_WRITE):
@@ -104,6 +105,7 @@ def _job_id(number: int) -> int:
 
 
 def _key(number: int) -> str:
+    # The multiplier scatters the keys, so that their order is not that of the executions.
     return f"order-{number * 2_654_435_761 % 2**40:012x}"
 
 
@@ -187,6 +189,7 @@ _READS: dict[str, Callable[[int], commands.Read]] = {
     "idempotency key": lambda n: _page(idempotency_key=_key(n - n % _KEYED)),
     "time range": lambda n: _page(from_ms=_time_ms(n) - 1_000, before_ms=_time_ms(n) + 1),
     "queue and state": lambda n: _page(queue=f"queue-{n % 7}", states=(rows.DEAD,)),
+    # Both values are common, but `_OPTIONS` never gives them to the same job.
     "no such combination": lambda _: _page(task="task-0", tag="tag-1"),
     "statistics": _last_seconds,
 }
@@ -206,6 +209,7 @@ async def compare(size: int, directory: Path, show: Show) -> Figures:
         for name, build in _READS.items():
             show(f"Timing: {name}", len(reads) / len(_READS))
             times: dict[Sample, list[float]] = {small: [], large: []}
+            # The two archives alternate, so that a change in the host's speed affects both alike.
             for sample in samples * ROUNDS:
                 times[sample].append(await sample.time_ms(name, build(rng.randrange(sample.size))))
             small_ms, large_ms = (statistics.median(times[sample]) for sample in samples)

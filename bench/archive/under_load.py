@@ -38,6 +38,7 @@ async def overhead(options: scenarios.Options, pairs: int, root: Path, show: Sho
         figures, observed = await scenarios.fire_lag(
             directory, replace(options, archive=archive), show
         )
+        # A missed rate depends on the machine, so it is only explained, and is no violation.
         show_miss(figures, observed, show)
         runs[archive].append(figures)
         shutil.rmtree(directory)
@@ -71,6 +72,7 @@ async def soak(options: scenarios.Options, max_mib: int, root: Path, show: Show)
     violations = [name for name in MUST_BE_ZERO if figures[name]]
     if view.state != "complete" or view.detail:
         violations.append(f"the archive is {view.state}: {view.detail}")
+    # The first third is left out, because memory and the archive are still filling then.
     third = len(samples) // 3
     growth = {}
     for name in ("node_rss_mib", "archive_rss_mib", "archive_disk_mib"):

@@ -51,6 +51,7 @@ async def search(node: Client, **filters: Any) -> tuple[list[FoundExecution], st
             cursor=cursor, limit=500, consistency="strong", **{"state": "any", **filters}
         )
         found += page.executions
+        # A history may become complete between two pages, and the earlier page may still lack rows.
         history = history if page.history.state == "complete" else page.history.state
         if (cursor := page.cursor) is None:
             return found, history
@@ -67,6 +68,7 @@ async def scan_node(
         finding.violated(name, f"its history is {report.history} after {COMPLETE_S:g} s")
     for wrong in report.wrong:
         finding.violated(name, wrong)
+    # The readers share this iterator, so each execution is read once.
     rest = iter(expected.hoarded)
     await asyncio.gather(*(_read_each(name, node, rest, finding) for _ in range(READERS)))
     scan = [one for queue in queues for one in (await search(node, queue=queue))[0]]
@@ -118,6 +120,7 @@ def compare_scans(scans: dict[str, list[FoundExecution]], expected: Expected) ->
     finding = expected.finding("readable")
     outcomes = {one.execution_id: (one.state, one.result) for s in scans.values() for one in s}
     for name, scan in scans.items():
+        # `grouped` gives an empty list for a missing key, so a missing execution differs too.
         own = grouped(scan, lambda one: one.execution_id)
         for execution_id, outcome in finding.examine(outcomes.items()):
             if (found := [(one.state, one.result) for one in own[execution_id]]) != [outcome]:
@@ -131,6 +134,7 @@ def check_outcomes(
     expected: Expected,
 ) -> None:
     """Check the items and the orders, and that every dead letter was notified once."""
+    # An item that must not exist, such as a refused or rolled back one, gets an empty list here.
     executions = grouped(scan, lambda one: _arguments(one).get("item"))
     for item, (rule, state) in expected.items.items():
         finding = expected.finding(rule)

@@ -46,6 +46,7 @@ def check_recovery(run: Run, finding: Finding) -> None:
 @RULES.rule("ended")
 def check_ended(run: Run, finding: Finding) -> None:
     """A node exits only when it is signalled, and with code 0 after SIGTERM."""
+    # `asked` is what the nemesis had sent to the node, and None if it had sent nothing.
     for ended in finding.examine(run.of(NodeEnded)):
         if ended.asked is None:
             finding.violated(
@@ -73,6 +74,7 @@ def check_reads(run: Run, finding: Finding) -> None:
     """
     acknowledged = {ack.job_id for ack in run.of(JobAcknowledged)}
     for job_id, reads in grouped(finding.examine(run.of(StatusRead)), lambda r: r.job_id).items():
+        # A follower may lag, so reads are ordered by the log index that answered them, not by time.
         reads.sort(key=lambda read: read.applied_index)
         for before, read in itertools.pairwise(reads):
             _compare(finding, before, read)
@@ -119,6 +121,7 @@ def gaps(run: Run) -> list[Gap]:
     recovered = {event.number: event.at_us for event in run.of(FaultRecovered)}
     found = []
     for injected in run.of(FaultInjected):
+        # The rule `overcome` reports such a fault.
         if injected.number not in recovered:
             continue
         since = injected.at_us

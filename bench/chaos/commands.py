@@ -76,6 +76,7 @@ def chaos(
     elif unknown := [kind for kind in kinds if kind not in KINDS]:
         problem = f"unknown fault kind {unknown[0]!r}; choose from {', '.join(KINDS)}"
         raise click.BadParameter(problem, param_hint="--faults")
+    # `load` has the remaining options, whose names must be those of the fields of `Mix`.
     mix = Mix(**load, has_faults=bool(kinds))
     seed = choose_seed(seed)
     rounds = run_or_exit(partial(_rounds, minutes * 60, seed, mix, kinds, keep))
@@ -91,6 +92,7 @@ async def _rounds(
     faults = schedule(seed, kinds)
     seeds = random.Random(seed)
     rounds: list[RoundResult] = []
+    # Each round has a new cluster. One with a violation keeps its files, and ends the run.
     while left_s > 0 and not any(done.violations for done in rounds):
         number = len(rounds) + 1
         rng = random.Random(seeds.random())

@@ -52,6 +52,8 @@ async def _hoard(run: ExecutionContext) -> None:
         for number in range(LARGE_CHECKPOINTS):
             await run.checkpoint(f"part {number}", _value, LARGE)
         await run.sleep("hold", sleep_ms)
+        # The task must still be able to store this and end, although its queue has filled the
+        # budget.
         await run.checkpoint("end", _value, "small")
 
 
@@ -66,6 +68,7 @@ def relayed_task(outbox: Outbox) -> Task[[str], Any]:
 
 async def work(setup: WorkerSetup) -> None:
     """Work until SIGTERM, with the default number of slots for each queue."""
+    # Serving a task of an app with an outbox makes this worker a relay. The load writes the rows.
     relayed = relayed_task(Outbox(Path(setup.directory, OUTBOX_FILE)))
     worker = Worker(urls=setup.urls, name=setup.name, lease_ms=setup.lease_ms)
     worker.serve_tasks([shop.fulfil, shop.ship, relayed])

@@ -121,6 +121,7 @@ class Features:
         fulfil = shop.fulfil.with_options(timeout_ms=600_000) if number % 4 else shop.fulfil
         job = await fulfil.submit(self._client, number, "")
         self.expected.orders[number] = job.execution_id
+        # The delay varies, so that some messages arrive before the task's `receive` and some after.
         await asyncio.sleep(number % 3 * shop.SLEEP_MS / 1_000)
         with suppress(OutcomeUnknown):  # the order ends only if it has arrived
             await job.send_message("approval", shop.Approval(by=str(number)))
@@ -142,6 +143,7 @@ class Features:
         earlier = None
         for item in (f"burst-{number}-{place}" for place in range(3)):
             (created,) = await self._client.create_many([_job(ITEMS, item, debounce=debounce)])
+            # A merge replaces the earlier payload, so that item must then have no execution.
             if created.merged and earlier:
                 self.expected.items[earlier] = ("debounce", None)
             self.expected.items[earlier := item] = ("debounce", "succeeded")
@@ -172,6 +174,7 @@ class Features:
     async def _exceed_quota(self, number: int) -> None:
         items = [f"limited-{number}-{place}" for place in range(BATCH)]
         accepted = await self._submit("quotas", LIMITED, items, "succeeded", schedule=After(200))
+        # The quota counts pending jobs. These are delayed, so none of the batch can make room.
         if accepted > QUOTA:
             self.expected.finding("quotas").violated(
                 LIMITED, f"it accepted {accepted} jobs at once"
@@ -208,6 +211,7 @@ class Features:
         }
         if not known:
             return
+        # The newest job tests the search of memory, and an older one that of the archive.
         wanted = list(known)[-1 if number % 2 else len(known) // 2]
 
         async def find(name: str, node: Client) -> None:

@@ -53,6 +53,7 @@ class HaProxy:
             )
         async with waiting_for("HAProxy to listen", START_S):
             while not await self._is_listening():
+                # This raises with HAProxy's log if it has exited, as for a bad configuration.
                 self._running_process()
                 await asyncio.sleep(POLL_S)
 
@@ -79,6 +80,7 @@ class HaProxy:
             files = settings.tls_files(first.name)
             # HAProxy's `crt` takes the certificate and its key from one file.
             bundle = self._directory / "haproxy.pem"
+            # The file gets its mode before the private key is written to it.
             bundle.touch(PRIVATE_MODE)
             bundle.write_bytes(files.cert_file.read_bytes() + files.key_file.read_bytes())
             front_tls = f"ssl crt '{bundle}'"

@@ -93,6 +93,7 @@ class Submitter:
         """Submit until `stop`, then wait for the response to the last create."""
         while not stop.is_set():
             jobs = await self._submit()
+            # The rate is in jobs, so the pause grows with the size of the request.
             await asyncio.sleep(jobs * self._rng.expovariate(self._rate))
 
     async def _submit(self) -> int:
@@ -110,10 +111,12 @@ class Submitter:
             case "keyed":
                 key = f"key-{rng.getrandbits(64):x}"
                 job = msgspec.structs.replace(self._one_shot(), idempotency_key=key)
+                # These two have different request ids, so only the key can prevent a second job.
                 for _ in range(2):
                     await self._answered(workload.KEYED, [job], single=True)
                 return 1
             case "cancelled":
+                # The job is far ahead, so that no outage lets it run before its cancel arrives.
                 later = workload.job(workload.UNWANTED, After(FAR_MS), RETRY)
                 (job_id,) = await self._answered(workload.UNWANTED, [later], single=True)
                 await self._cancelled(job_id)
@@ -139,6 +142,8 @@ class Submitter:
         """Build a short schedule that ends between two nominal times, so all can be checked."""
         rng = self._rng
         until_ms = (wall_ms() + rng.randint(3_000, AHEAD_MS)) // 1000 * 1000 + 550
+        # With `catch_up="all"`, the rule `missed_occurrences` can demand every nominal time. The
+        # cron expression must be one of its `CRON_PERIODS_MS`.
         if rng.random() < 0.5:
             return Cron("* * * * * *", until=until_ms, catch_up="all")
         return Every(rng.choice((300, 700, 1_100)), until=until_ms, catch_up="all")
@@ -270,6 +275,7 @@ async def _read(
 ) -> StatusRead | None:
     """Read a status from one node. Return None if it does not respond."""
     try:
+        # This uses plain HTTP, because the rule `reads` needs one node's own log index.
         async with session.get(f"{url}/v1/executions?job={job_id}") as answer:
             body = await answer.read()
             state = None

@@ -93,6 +93,8 @@ class MixedRound(Round):
         runner = self._runner
         urls = self._cluster.client_urls
         by_name = self._cluster.client_urls_by_name
+        # Only a silent node needs a short timeout. On a busy machine it makes clients reconnect
+        # until TLS handshakes take all the time.
         answer_ms = 1_000 if self._mix.has_faults else 5_000
         client = await runner.enter_async_context(retrying_client(urls))
         nodes = {
@@ -137,6 +139,7 @@ class MixedRound(Round):
         parts = []
         for place in range(load.SUBMITTERS):
             client = await runner.recording_client(
+                # Each submitter prefers another node, so that followers forward creates too.
                 urls[place % 3 :] + urls[: place % 3],
                 timeout_ms=max(load.TIMEOUT_MS, answer_ms),
                 attempt_timeout_ms=answer_ms,
@@ -204,4 +207,5 @@ class MixedRound(Round):
         return general | RULES.check(run) | dict(sorted(self._expected.findings.items()))
 
     def _child(self) -> random.Random:
+        # Each part has its own generator, so its choices do not depend on how the parts interleave.
         return random.Random(self._rng.random())

@@ -95,6 +95,7 @@ class Nemesis:
                     task.result()
                 leader = None if self._recovering else (await self._nodes.leader()).node
                 await self._until(at_ms)
+                # These faults aim at the instant of a firing, which a late one would miss.
                 late = self._recorder.clock_us() // 1000 > at_ms + LATE_MS
                 if leader is None or self._recovering or late:
                     self._show(f"skipping {fault.kind}: the cluster has not recovered yet")
@@ -109,6 +110,7 @@ class Nemesis:
 
     async def _inject(self, fault: Fault, leader: str) -> None:
         followers = sorted(set(self._cluster.names) - {leader})
+        # A round always has three nodes, and so two followers.
         chosen = followers[fault.pick % 2]
         names = self._cluster.names
         match fault.kind:
@@ -141,6 +143,7 @@ class Nemesis:
     # --- processes -----------------------------------------------------------------------------
 
     async def _kill(self, fault: Fault, leader: str, targets: list[str]) -> None:
+        # All are signalled before any is awaited, so that they fail at the same moment.
         for name in targets:
             self._signal(name, "kill", leader)
         self._record_injected(fault, targets, leader)
@@ -166,6 +169,8 @@ class Nemesis:
             await self._ended(name, "terminate")
             await asyncio.sleep(fault.hold_s)
             await self._start(name)
+            # The next node may stop only when this one is back, or the cluster would lose its
+            # majority.
             if place + 1 < len(targets):
                 await self._await_recovery(f"{name} restarted")
         await self._healed(fault)
@@ -195,6 +200,7 @@ class Nemesis:
         self._cluster.links.set_rule(ways, _RULES.get(fault.kind, SILENT))
         self._record_injected(fault, targets, leader)
         await asyncio.sleep(fault.hold_s)
+        # This lifts every rule, so two network faults must not overlap.
         self._cluster.links.clear()
         await self._healed(fault)
 

@@ -42,6 +42,8 @@ KINDS: dict[str, Kind] = {
     "kill_two": Kind("SIGKILL to two nodes at once", 0.5, 2.5, gap_from="healing"),
     "power_off": Kind("SIGKILL to all nodes at once", 0.2, 1.0, gap_from="healing"),
     "kill_in_snapshot": Kind("SIGKILL to a node that writes a snapshot", 0.5, 2.0),
+    # A pause must stay below the shortest election timeout. A freeze must outlast the longest, and
+    # also `load.LEASE_MS`.
     "pause_leader": Kind("SIGSTOP to the leader, shorter than an election", 0.1, 0.35),
     "freeze_leader": Kind(
         "SIGSTOP to the leader, past lease and step-down timeouts", 3.0, 5.0, deposes=True
@@ -84,6 +86,7 @@ def schedule(seed: int, kinds: Collection[str] = KINDS.keys()) -> Iterator[Fault
     # The deck has the order of `KINDS`, so a seed gives the same faults however `kinds` is sorted.
     deck = [name for name in KINDS for _ in range(weights.get(name, 0))]
     numbers = itertools.count(1)
+    # The deck is empty with `--faults none`, and nothing is yielded then.
     while deck:
         rng.shuffle(deck)
         for name in deck:

@@ -91,6 +91,7 @@ class Pressure:
         report = self.report
         for name in itertools.cycle(cluster.names):
             peak_mib = read_peak_mib(cluster.pid(name))
+            # A restarted node is a new process, whose peak begins again.
             report.peak_node_mib[name] = max(report.peak_node_mib.get(name, 0), peak_mib)
             if (view := await cluster.view(name)) and view.state_budget_bytes:
                 report.budget_mib = round(view.state_budget_bytes / _MIB, 1)
@@ -105,10 +106,13 @@ class Pressure:
         async with Client(self._cluster.client_urls, timeout_ms=SUBMIT_MS) as client:
             while not stop.is_set():
                 await asyncio.sleep(1)
+                # `measure` supplies the budget. Until it has, this is 0 and nothing is submitted.
                 fitting = int(self.report.budget_mib * _MIB / len(LARGE))
                 with suppress(TimeballError):  # only what was acknowledged is checked
                     queue = await client.queue(HOARD)
                     missing = 2 * fitting // LARGE_CHECKPOINTS - queue.scheduled - queue.leased
+                    # The batches stay small, so that each is acknowledged within the client's
+                    # timeout.
                     tasks = [task] * min(missing, fitting // 10)
                     await self._submit(client, [large] * (fitting // 100) + tasks)
 
@@ -156,6 +160,7 @@ class Pressure:
             plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, _ETHERNET_SEGMENT)
             await loop.sock_connect(plain, (address.host, address.port))
             reader, writer = await asyncio.open_connection(
+                # The stream gets a duplicate, so the connection stays open after its abort.
                 sock=plain.dup(),
                 ssl=self._trust,
                 server_hostname=address.host if self._trust else None,

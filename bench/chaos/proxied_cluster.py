@@ -30,6 +30,7 @@ class ProxiedCluster(LocalCluster):
         nodes = self.settings.nodes
         # The nodes do not listen yet, so `free_ports` may return their ports.
         taken = {address.port for node in nodes for address in (node.raft, node.http)}
+        # Each node has a proxy for clients, and two for each peer: Raft and forwarded HTTP.
         needed = len(nodes) + 2 * len(nodes) * (len(nodes) - 1)
         ports = (port for port in free_ports(needed + len(taken)) if port not in taken)
         self.haproxy: HaProxy | None = None
@@ -76,6 +77,7 @@ class ProxiedCluster(LocalCluster):
         await super().start(on_delay)
         if self.haproxy is not None:
             try:
+                # HAProxy connects to our proxies, so that network faults still affect the clients.
                 await self.haproxy.start(self.settings, self.client_urls_by_name)
             except BaseException:
                 # A failed `__aenter__` gets no `__aexit__`, and the nodes already run.

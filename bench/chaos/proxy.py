@@ -126,9 +126,11 @@ class Proxy:
             pass  # the proxy passes a broken connection on by closing
         finally:
             self._connections.discard(task)
+            # Unlike `close`, this does not wait for buffered data that the peer may never read.
             writer.transport.abort()
 
     async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        # A TCP handshake needs both directions, so the target must see no connection until then.
         await self._outbound.passable()
         await self._inbound.passable()
         onward_reader, onward_writer = await asyncio.open_connection(HOST, self._target_port)
@@ -219,6 +221,7 @@ class Links:
         affected = set(directions)
         for direction in affected:
             self._directions[direction].set_rule(rule)
+        # An idle connection would never meet the rule, so the existing ones are broken here.
         if rule.refusing:
             for source, target, proxy in self._proxies:
                 if (source, target) in affected or (target, source) in affected:

@@ -80,6 +80,7 @@ def summarise(seed: int, rounds: Sequence[RoundResult]) -> Report:
         seconds=round(sum(each.seconds for each in rounds), 1),
         # The failover goal is only reported. Missing it does not fail the run.
         violations=sum(broken.values()),
+        # Only faults that force a new leader count. The others would flatter the percentiles.
         failover=spread(_first_fires(gap for gap in all_gaps if KINDS[gap.kind].deposes)),
         failover_goal_ms=GOAL_MS,
         faults={
@@ -102,6 +103,7 @@ def _first_fires(found: Iterable[Gap]) -> list[float]:
 
 def _by_kind(found: Sequence[Gap]) -> dict[str, list[Gap]]:
     by_kind = grouped(found, lambda gap: gap.kind)
+    # The order of `KINDS` keeps the rows of different runs comparable.
     return {kind: by_kind[kind] for kind in KINDS if kind in by_kind}
 
 
@@ -150,6 +152,7 @@ def print_violations(rounds: Sequence[RoundResult], console: Console) -> None:
     """Print each round's first violations and where its files are kept, then the total."""
     for each in rounds:
         for violation in each.violations[:SHOWN]:
+            # A violation may quote lists or log lines, whose brackets Rich would read as markup.
             console.print(str(violation), markup=False, soft_wrap=True)
         if each.violations:
             console.print(f"kept: {each.directory}", markup=False, soft_wrap=True)

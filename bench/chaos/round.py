@@ -125,6 +125,8 @@ class Round(ABC):
                 await self._drain(nodes)
                 await nemesis.check_nodes()
                 await self.audit(nodes)
+                # The nodes' digests are comparable only at one log index, so the claims must end
+                # first.
                 await self._workers.end()
                 final = await _recorded_part(await nodes.final_state(client, AGREE_S), client)
                 await nemesis.check_nodes()
@@ -152,6 +154,7 @@ class Round(ABC):
             stop.set()
             injecting = tasks[-1]
             if injecting.done():
+                # `NotRecovered` must end the round now: the load cannot finish on a broken cluster.
                 injecting.result()
             await in_time("the last requests of the load", asyncio.gather(*tasks), END_S)
 
@@ -162,6 +165,7 @@ class Round(ABC):
         try:
             await self.settle(nodes)
             self._drain_s = round(time.monotonic() - began, 1)
+        # The round goes on, so that the other rules can show what became of the work.
         except WaitTimedOut as error:
             queues = (await nodes.leader()).queues
             left = {one.name: count for one in queues if (count := one.scheduled + one.leased)}
@@ -206,6 +210,7 @@ async def _recorded_part(final: FinalState, client: Client) -> FinalState:
     # The listings have only what memory still keeps, which is little in a mixed round.
     found = client.search_executions(queue=RECORDED_QUEUE, page_size=PAGE_SIZE)
     executions += [one async for one in found if one.execution_id not in listed]
+    # The readers share this iterator, so each job is read once.
     archived = iter({one.job_id for one in executions} - jobs.keys())
 
     async def read() -> None:

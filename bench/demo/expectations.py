@@ -74,6 +74,7 @@ def _poison(run: Run) -> tuple[bool, str]:
 
 
 def _worker_killed(run: Run) -> tuple[bool, str]:
+    # `led` marks the kill of the leader. The demo's only other kill is that of a worker.
     kills = [s for s in run.of(ProcessSignalled) if s.signal == "kill" and not s.led]
     for view in _executions(run, workload.CRASH):
         for kill in kills:
@@ -94,6 +95,7 @@ def _zombie(run: Run) -> tuple[bool, str]:
     woken = {s.process: s.at_us for s in run.of(ProcessSignalled) if s.signal == "continue"}
     for view in _executions(run, workload.ZOMBIE):
         answers = run.answers.get(view.execution_id, [])
+        # A worker that was never stopped is not in `woken`, and the default then makes this false.
         late = next((a for a in answers if a.sent_us > woken.get(a.source, a.sent_us)), None)
         won = next((a for a in answers if a.kind == "complete" and a.verdict == "accepted"), None)
         if late is not None and won is not None:
@@ -175,6 +177,7 @@ def _workflow(run: Run) -> tuple[bool, str]:
     before = sum(at_us < kills[0].at_us for at_us in started_us.values())
     after = len(started_us) - before
     seen = f"{before} steps before the kill and {after} after it, in order; {workflow.state}"
+    # With all steps on one side of the kill, the workflow would not have met the failover.
     return workflow.state == "succeeded" and before > 0 and after > 0, seen
 
 
@@ -185,6 +188,7 @@ def _durable(run: Run) -> tuple[bool, str]:
         deliveries = run.deliveries.get(view.execution_id, [])
         if kills and deliveries and deliveries[0].at_us < kills[0].at_us < deliveries[-1].at_us:
             seen = f"resumptions: {len(deliveries) - 1}; checkpoint runs: {len(charges)}"
+            # Each resumption replays the handler, so a second charge would mean a lost checkpoint.
             is_right = view.result == {"approved_by": workload.APPROVER}
             return is_right and len(charges) == 1, f"{seen}; {view.state}"
     return False, "no durable task waited through the leader's death"

@@ -51,6 +51,7 @@ def render(outcome: Outcome, console: Console) -> None:
     if failures:
         console.print(f"[bold red]FAILED[/] for {len(failures)} reasons:")
         for failure in failures[:SHOWN_FAILURES]:
+            # `Text` keeps Rich from reading brackets in the evidence as markup.
             console.print(Text(f"  · {failure}"))
         if len(failures) > SHOWN_FAILURES:
             console.print(f"  · … and {len(failures) - SHOWN_FAILURES} more")
@@ -85,9 +86,11 @@ def _safety(outcome: Outcome) -> Table:
     table.add_column(justify="right", width=10)
     table.add_column(style="dim", ratio=1)
     for rule, finding in outcome.findings.items():
+        # Every general rule of `verify.checkers` needs its entry in `GUARANTEES`.
         guarantee, counted = GUARANTEES[rule]
         broken = len(finding.violations)
         table.add_row(
+            # A checker that examined nothing has proved nothing, and fails the demo too.
             _mark(not broken and finding.examined > 0),
             guarantee,
             Text(f"{broken} broken", "bold red" if broken else "green"),

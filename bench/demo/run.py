@@ -39,6 +39,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     def failures(self) -> list[str]:
         """Why the demo failed, one sentence each; empty when it succeeded."""
         reasons = [str(one) for finding in self.findings.values() for one in finding.violations]
+        # The scenario gives every rule something to check, so an idle checker means a missed step.
         reasons += [
             f"{rule}: the checker examined nothing"
             for rule, finding in self.findings.items()
@@ -50,6 +51,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
             reasons.append(
                 f"only {figures.executions} executions ran; expected at least {MIN_EXECUTIONS}"
             )
+        # None means that no failover was measured, which must not pass as a fast one.
         if figures.failover_gap_ms is None or figures.failover_gap_ms > FAILOVER_LIMIT_MS:
             reasons.append(
                 f"failover took {figures.failover_gap_ms} ms; the limit is {FAILOVER_LIMIT_MS} ms"

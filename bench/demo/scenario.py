@@ -56,6 +56,7 @@ class Scenario:
             await workload.submit_base_load(self._client, begin_ms, begin_ms + LOAD_MS)
             group.create_task(workload.submit_stream(self._client, stop))
             await self._submit_specials()
+            # This starts first and is approved last, so that it waits through every fault.
             durable, _ = await self._started(workload.DURABLE)
             await self._fail_twice()
             await self._replay_poison()
@@ -66,6 +67,7 @@ class Scenario:
             await asyncio.sleep(STREAM_AFTER_RETURN_S)
             stop.set()
         self._show("Waiting for the last executions")
+        # The schedules run until the end of the load, and the queue cannot be idle before.
         await asyncio.sleep(max(0, begin_ms + LOAD_MS - wall_ms()) / 1000)
         await self._nodes.idle(STEP_S)
 
@@ -96,6 +98,7 @@ class Scenario:
         execution, victim = await self._started(workload.ZOMBIE)
         self._show(f"SIGSTOP to {victim.name}, past its lease")
         victim.send("stop")
+        # The victim goes on only once another worker has the lease, so that its token is stale.
         again = await self.watch.event(
             "another worker with the execution",
             HandlerStarted,
@@ -130,6 +133,7 @@ class Scenario:
         await workload.submit_wave(self._client, wall_ms())
         await self._start_of(workload.WAVE)
         self._show(f"SIGKILL to the leader, {leader.node}, under load")
+        # The checks find the failover by this event, and `led` tells it from a worker's kill.
         self._recorder.record_signal(leader.node, "kill", led=True)
         await self._cluster.kill(leader.node)
         following = await self._nodes.leader(above_term=leader.term)

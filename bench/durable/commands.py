@@ -109,6 +109,7 @@ async def _stream_delays(client: Client, count: int, pause_s: float) -> list[flo
     job = await writer.submit(client, count, pause_s)
     delays: list[float] = []
     async for item in job.stream("clock", str):
+        # A checkpoint that runs again writes its items again, and the earlier ones are discarded.
         if isinstance(item, Discard):
             del delays[item.keep :]
         else:
@@ -126,6 +127,7 @@ async def measure_speed(runs: int, runner: Runner) -> Speed:
         return await (await nap.submit(client)).result(wait_ms=WAIT_MS)
 
     runner.show("Timing checkpoints")
+    # This run is not timed. It waits for the worker and warms the connections.
     await _run(client, STEPS)
     lone = [await _timed(_run(client, STEPS)) for _ in range(max(runs // 10, 1))]
     together = await _timed(asyncio.gather(*(_run(client, STEPS) for _ in range(runs))))
@@ -135,6 +137,7 @@ async def measure_speed(runs: int, runner: Runner) -> Speed:
     messages = []
     for _ in range(max(runs // 20, 1)):
         job = await listen.submit(client)
+        # The task must already wait, so that the time covers its wake-up and not its start.
         await asyncio.sleep(1)
         sent = time.time()
         await job.send_message("message", 1)
@@ -163,6 +166,7 @@ async def measure_length(checkpoints: int, runner: Runner) -> Length:
     client = await _start_working(runner, 1)
     runner.show(f"Timing runs with {counts[0]} and {counts[1]} checkpoints")
     await _run(client, STEPS)
+    # The lengths alternate, so that a change in the host's speed affects both alike.
     rounds = [[await _timed(_run(client, count)) for count in counts] for _ in range(3)]
     short, long = map(median, zip(*rounds, strict=True))
     return Length(counts, (_ms(short), _ms(long)), round(long / short, 1))

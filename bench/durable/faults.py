@@ -72,6 +72,7 @@ def judge(results: Mapping[int, str], events: Sequence[Event], faults: list[Faul
         {event.release for event in own if event.action == "stored"} == {1, 2}
         for own in by_order.values()
     )
+    # A trial whose faults interrupted nothing has proved nothing, so it fails too.
     violations += [f"{one.kind} hit no run" for one in faults if not one.runs_in_progress]
     if not repeated:
         violations.append("no fault interrupted a checkpoint")
@@ -105,6 +106,7 @@ def order_violations(order: int, result: str, events: list[Event]) -> list[str]:
     charges = those("stored", "charge")
     if not charges or result != f"parcel {order}, paid by {charges[0].value}, approved by {order}":
         return [*found, f"wrong result: {result}"]
+    # Each replay records "stored" again. The sleep began after the earliest of these.
     if any(e.at_ms < min(one.at_ms for one in charges) + SLEEP_MS for e in those("woke")):
         found.append("its sleep ended early")
     if (children := len({event.value for event in those("shipped")})) != 1:
@@ -189,6 +191,7 @@ class _Trial:
         if kind == "kill_leader":
             leader = await self._cluster.leader()
             await self._cluster.kill(leader)
+            # The gate opens before the restart, so that the checkpoint ends during the failover.
             await asyncio.to_thread(gate.touch)
             await self._cluster.restart(leader)
             return
@@ -197,6 +200,7 @@ class _Trial:
         else:
             self._workers.setup = msgspec.structs.replace(self._workers.setup, release=2)
             for old in list(self._workers.started):
+                # The new worker starts before the old one stops, as in a rolling deploy.
                 await self._workers.add()
                 await old.end()
             self._redeployed.set()

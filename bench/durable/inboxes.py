@@ -107,10 +107,12 @@ async def send_through_faults(count: int, runner: Runner) -> Report:
             await cluster.kill(leader)
             await cluster.restart(leader)
 
+    # There are at least two, so that even a small trial has both kinds of fault.
     waves = max(count // MESSAGES_PER_FAULT, 2)
     with use_client(client):
         for number, kind in zip(range(waves), cycle(["kill_worker", "kill_leader"]), strict=False):
             wave = range(number * count // waves, (number + 1) * count // waves)
+            # A sender pauses for half of `IDLE` on average. The fault must come while it sends.
             sending_s = len(wave) / SENDERS * IDLE.total_seconds() / 2
             senders = [send(wave[place::SENDERS]) for place in range(SENDERS)]
             await asyncio.gather(*senders, inject(kind, random.uniform(0.3, 0.8) * sending_s))
@@ -122,6 +124,7 @@ async def send_through_faults(count: int, runner: Runner) -> Report:
 
 
 async def _send(number: int, report: Report, jobs: set[str]) -> None:
+    # The primes scatter the numbers, so that a key gets messages from many senders.
     key = f"key {number * 7_919 % 1_009 % KEYS}"
     message_id = str(number)
     while True:
@@ -132,6 +135,7 @@ async def _send(number: int, report: Report, jobs: set[str]) -> None:
             continue
         if job.status == "duplicate":
             report.repeats += 1
+        # A key gets a new job whenever its last one has ended, and each job's result counts.
         jobs.add(job.id)
         return
 

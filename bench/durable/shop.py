@@ -23,6 +23,7 @@ from timeball.client import Retry, Worker, current_execution, task
 QUEUE = "orders"
 SLEEP_MS = 500
 LEASE_MS = 2_000
+# Each kill of a worker uses an attempt, which must not make an order a dead letter.
 RETRY = Retry(max_attempts=20, initial_ms=100, max_ms=500)
 _SUFFIX = ".events.jsonl"
 
@@ -56,6 +57,7 @@ class Approval:
     by: str
 
 
+# `recording` sets these. The driver imports the tasks too, but only submits them.
 _setup: WorkerSetup
 _events: BinaryIO
 
@@ -76,6 +78,7 @@ def read_events(directory: Path) -> list[Event]:
 
 
 def _record(action: Action, order: int, name: str = "", value: str = "") -> None:
+    # Tokens rise with each lease, so the checks can order the events of different workers by them.
     token = current_execution().token
     now_ms = time.time_ns() // 1_000_000
     event = Event(
@@ -117,6 +120,7 @@ async def fulfil(order: int, gate: str) -> str:
     # This is outside a checkpoint on purpose: each replay records the value that it got, and
     # `faults.order_violations` compares them.
     _record("stored", order, "charge", charge.id)
+    # This imitates a deploy: runs that began without this checkpoint must resume with it.
     if _setup.release > 1:
         fee = await run.checkpoint("fee", _charge, order, "fee", "")
         _record("stored", order, "fee", fee.id)

@@ -66,6 +66,7 @@ class ByteLoad:
         """A workflow whose steps succeed with a long string, and whose last step waits."""
         queue = self._new_queue()
         steps = {f"s{at}": self._job(queue, None) for at in range(self.items)}
+        # While this step has not run, the workflow is unfinished and keeps its steps' results.
         steps["last"] = {**self._job(f"{queue}-last", None), "after": list(steps)}
         await self.session.request("POST", "/v1/workflows", {"steps": steps})
         for step in steps.values():
@@ -85,11 +86,13 @@ class ByteLoad:
             accepted = await self.session.report("checkpoint", held, name=f"c{at}", value=value)
             # A full cluster may refuse a checkpoint. Only the accepted ones must survive.
             stored += [value] * len(accepted)
+        # The job is due again at once, so that `drain` can claim it and read its checkpoints.
         await self.session.report("suspend", held, delay_ms=0)
 
     async def drain(self) -> int:
         """Complete everything. Return how many acknowledged jobs and results are lost or wrong."""
         lost = 0
+        # The results are read first: the completions below could push them out of retention.
         for execution_id, result in self._results.items():
             stored = await self.session.request("GET", f"/v1/executions/{execution_id}")
             if stored["result"] != result:
@@ -108,6 +111,7 @@ class ByteLoad:
         return lost
 
     def _new_queue(self) -> str:
+        # A round claims exactly its own jobs, so it needs a queue without those of earlier rounds.
         return f"{QUEUE}-{self._numbered}"
 
     def _job(self, queue: str, data: Any) -> Json:

@@ -41,6 +41,7 @@ class Filled(msgspec.Struct, frozen=True):
     def violations(self) -> list[str]:
         """Return one line for each violation."""
         found = [f"{self.lost} acknowledged jobs or results were lost"] if self.lost else []
+        # Another limit could refuse first, and the run would then not have tested the budget.
         if "memory budget" not in self.refusal:
             found.append(f"the refusal does not name the memory budget: {self.refusal}")
         if self.elections:
@@ -83,6 +84,7 @@ async def _fill(
         refusal = "there was none"
     except Refused as error:
         refusal = str(error)
+    # The followers must hold the full state too before they write their snapshots.
     await cluster.caught_up()
     # A node must be able to write its full state, and to load it again, within the same cap.
     await asyncio.gather(*(take_snapshot(http, url) for url in cluster.urls))

@@ -78,11 +78,13 @@ async def _measure_all(dimensions: Sequence[str], count: int | None, show: Show)
     for name in dimensions or [*DIMENSIONS, *BYTE_DIMENSIONS]:
         if name in BYTE_DIMENSIONS:
             max_size = BYTE_DIMENSIONS[name].max_size
+            # One `--count` serves all dimensions, so it is capped at the largest value of each.
             large = min(count or max_size, max_size)
         else:
             large = count or DIMENSIONS[name].default_count
         small = large // FACTOR
         show(f"{name}: {small:,} and {large:,}")
+        # The verdict is the ratio of the two runs, because absolute costs depend on the machine.
         results.append(Growth(name, await measure(name, small), await measure(name, large)))
     return results
 

@@ -28,6 +28,7 @@ async def concurrency_keys(session: Session, count: int) -> None:
     keys = [{"concurrency_key": f"account-{number}"} for number in range(count)]
     await session.come_due_together(keys + keys)
     held = await session.claim_many(count)
+    # 0 is the lowest priority, so this job is ordered after all those that are held back.
     await session.create([{"priority": 0}])
     held += await session.claim_many(1)  # it is found behind all that are held back
     await session.observe()
@@ -38,6 +39,7 @@ async def concurrency_keys(session: Session, count: int) -> None:
 async def limit_keys(session: Session, count: int) -> None:
     """Two jobs for each key of a named limit; the second waits until the limit is raised."""
     path = "/v1/limits/tenant"
+    # The rate lets both jobs start. Its long period keeps every key in the limit's state.
     rate = {"executions": 2, "per_ms": 3_600_000}
     await session.request("PATCH", path, {"max_concurrency": 1, "rate_limit": rate})
     keys = [{"limits": [{"name": "tenant", "key": f"t-{number}"}]} for number in range(count)]
@@ -78,6 +80,7 @@ async def workers(session: Session, count: int) -> None:
 
     async def meanwhile() -> None:
         await session.post_each([f"/v1/workers/old-{number}/quiet" for number in range(count)])
+        # This order is the worst case for a leader that searches the waiting claims in turn.
         await session.create([{"requires": _host(number)} for number in reversed(range(count))])
 
     claims = [{"worker": f"new-{number}", "tags": _host(number)} for number in range(count)]
@@ -96,6 +99,7 @@ async def recurring_jobs(session: Session, count: int) -> None:
 
 
 def _host(number: int) -> list[str]:
+    # All hosts share one tag, so an index by that tag alone would not narrow the search.
     return ["gpu", f"host-{number}"]
 
 

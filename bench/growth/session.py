@@ -32,6 +32,8 @@ class Session:
     """One workload's access to the leader."""
 
     def __init__(self, send: Send, now_ms: Callable[[], int]) -> None:
+        # These are arguments because tests/project/count_work.py runs the workloads without
+        # sockets.
         self.send = send
         self.now_ms = now_ms
         self.late = False
@@ -44,6 +46,8 @@ class Session:
             status, response = await self.send(method, path, encoded)
             if status < 300:
                 return response if path == "/metrics" else msgspec.json.decode(response)
+            # A 429 is a limit such as the memory budget, which `bench capacity` expects. An
+            # overload passes by itself, and is retried.
             if status == 429:
                 raise Refused(msgspec.json.decode(response)["detail"])
             if status != 503 or b"overloaded" not in response:
@@ -87,6 +91,7 @@ class Session:
         body = {"queue": QUEUE, "worker": "w", "wait_ms": _MAX_MS, "lease_ms": _MAX_MS}
         claimed = await self.request("POST", "/v1/claims", body | fields)
         deliveries: list[Json] = claimed["executions"]
+        # Workloads claim only what they have created, so an empty response is a failure.
         if not deliveries:
             raise WorkloadFailed(f"a claim got nothing, although work was due: {fields}")
         return deliveries
@@ -131,6 +136,8 @@ class Session:
             for start in range(0, len(claims), _CLAIMS_PER_WAVE):
                 wave = claims[start : start + _CLAIMS_PER_WAVE]
                 waiting += [tasks.create_task(self.claim(**one)) for one in wave]
+                # The next wave waits for this one, and all claims must wait before their work
+                # exists.
                 while await self._waiting_claims() < len(waiting):  # noqa: ASYNC110
                     await asyncio.sleep(_POLL_S)
             await self.observe()

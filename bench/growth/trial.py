@@ -169,6 +169,7 @@ async def _measure(
     probe = _Probe(cluster, session.send)
     term = await highest("timeball_raft_term")
     await _fill_free_memory(session)
+    # The followers' work counts too. So they catch up before each of the two readings.
     await cluster.caught_up()
     before = probe.usage()
     async with asyncio.TaskGroup() as tasks:
@@ -180,6 +181,7 @@ async def _measure(
     return Run(
         count=count,
         cpu_s=round(after.cpu_s - before.cpu_s, 2),
+        # The peak counts, because a workload drains what it has created before it ends.
         memory_mb=round(probe.peak_mb - before.rss_mb, 1),
         longest_stall_ms=round(await highest(LONGEST_STALL) * 1000, 1),
         elections=round(await highest("timeball_raft_term") - term),

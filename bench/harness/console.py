@@ -64,6 +64,7 @@ def keep_option(what: str) -> Decorator:
         if keep is None:
             return None
         keep.mkdir(parents=True, exist_ok=True)
+        # Nodes would load an earlier run's data, and the checkers would read its histories.
         if any(keep.iterdir()):
             raise click.BadParameter(f"{keep} is not empty")
         return keep.absolute()
@@ -89,6 +90,7 @@ def progress_printer() -> Iterator[Show]:
 
     Of a repeated step, only the bar shows what follows in parentheses.
     """
+    # Standard output is left to the report, which programs read as JSON.
     console = Console(stderr=True)
     last = ""
     columns = (SpinnerColumn(), *Progress.get_default_columns()[:3], TimeElapsedColumn())
@@ -182,6 +184,7 @@ def _describe(error: BaseException) -> str:
     if text := str(error):
         return f"{type(error).__name__}: {text}"
     frames = traceback.extract_tb(error.__traceback__)
+    # The innermost frame is usually a library's. The benchmark's own says which step failed.
     last = ([frame for frame in frames if frame.filename.startswith(_BENCH)] or frames)[-1]
     return f"{type(error).__name__} in {last.name}, at {last.filename}:{last.lineno}: {last.line}"
 

@@ -41,6 +41,7 @@ def measure_speed(directory: Path) -> dict[str, Any]:
     `loop_ns` is one iteration of a trivial Python loop; the best of a few rounds. `fdatasync_ms` is
     syncing an 8 KiB append, in the directory that the nodes write to.
     """
+    # The load is read first, so that it shows other programs and not these probes.
     load = round(os.getloadavg()[0], 2)
     loop_ns = min(timeit.repeat(_loop, number=1, repeat=ROUNDS)) * 1e9 / LOOPS
     path = directory / "sync-speed"
@@ -62,6 +63,7 @@ def read_processors() -> Processors | None:
         fields = Path("/proc/stat").read_text("utf-8").split("\n", 1)[0].split()[1:]
     except OSError:
         return None
+    # I/O wait is idle time: another process could have used the CPU.
     user, nice, system, _idle, _iowait, irq, softirq, stolen = (int(f) for f in fields[:8])
     return Processors((user + nice + system + irq + softirq) / TICKS_S, stolen / TICKS_S)
 
@@ -97,6 +99,7 @@ def machine() -> dict[str, str | int]:
 
 
 def _cores() -> int:
+    # A process may be confined to fewer cores than the machine has. macOS lacks this call.
     if hasattr(os, "sched_getaffinity"):
         return len(os.sched_getaffinity(0))
     return os.cpu_count() or 1

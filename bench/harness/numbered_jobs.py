@@ -39,6 +39,7 @@ def result_of(number: int) -> int | None:
 
 def dead_among(jobs: int) -> int:
     """Return how many of the first `jobs` jobs fail."""
+    # This rounds up, because job 0 fails too.
     return -(-jobs // DEAD_EVERY)
 
 
@@ -78,6 +79,7 @@ async def check_node(
     report.dead_letters = (await client.dead_groups(error_type=ERROR_TYPE)).total
     if report.history == "incomplete":
         return report  # a lookup that misses would wait for the rest
+    # The readers share this iterator, so each execution is read once.
     rest = iter(sample.items())
 
     async def read() -> None:

@@ -100,12 +100,15 @@ class Nodes:
         async with running(*map(self.view, self._clients)) as queries:
             for answer in asyncio.as_completed(queries):
                 view: ClusterView | None = await answer
+                # A new leader answers before it serves. `above_term` excludes one that was deposed,
+                # and does not know it yet.
                 if view and view.role == "leader" and view.serving and view.term > above_term:
                     return view
         return None
 
     async def agreed(self, timeout_s: float) -> list[ClusterView]:
         """Return views with digests once all nodes are at one index, or when time runs out."""
+        # A timeout is no error here: the rule `replicas` reports the last views as they are.
         views: list[ClusterView] = []
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
@@ -128,6 +131,7 @@ class Nodes:
     async def final_state(self, client: Client, agree_s: float) -> FinalState:
         """Read the cluster's final state. Nodes get `agree_s` to reach the same index."""
         return FinalState(
+            # The time is taken before the listings: the rules expect only what was due before it.
             asked_us=self._recorder.clock_us(),
             nodes=await self.agreed(agree_s),
             expected_nodes=len(self._clients),
@@ -160,4 +164,5 @@ async def running(*work: Coroutine[Any, Any, Any]) -> AsyncIterator[list[asyncio
     finally:
         for task in tasks:
             task.cancel()
+        # This discards the tasks' errors. A caller that needs them awaits its tasks in the block.
         await asyncio.gather(*tasks, return_exceptions=True)

@@ -115,8 +115,10 @@ async def begin_snapshot(session: aiohttp.ClientSession, url: str) -> bool:
 
 async def take_snapshot(session: aiohttp.ClientSession, url: str) -> Samples:
     """Wait until a node has a snapshot of all that it has applied, and return its metrics."""
+    # A node that does not respond gives no samples. The default of 1 then keeps the wait going.
     applied = (await scrape(session, url)).get("timeball_raft_applied_index", 1)
     while (samples := await scrape(session, url)).get(SNAPSHOT_INDEX, 0) < applied:
+        # The request is repeated, because a snapshot that is under way may be of an older index.
         await begin_snapshot(session, url)
         await asyncio.sleep(SNAPSHOT_PAUSE_S)
     return samples
@@ -177,6 +179,7 @@ class Buckets:
             return None
         bound, cumulated = self._cumulated[place]
         lower, below = self._cumulated[place - 1] if place else (0.0, 0.0)
+        # The last bucket, +Inf, has no upper bound to interpolate towards.
         if not math.isfinite(bound):
             return None
         share = (self.count * percentile / 100 - below) / (cumulated - below)

@@ -96,6 +96,7 @@ class RecordingClient(Client):
             body = encode_request({"jobs": jobs, "request_id": request_id})
             batch = HttpCall("POST", "/v1/jobs/batch", messages.JobsCreated, body)
             results = (await self._call(batch)).results
+        # The other jobs of the batch exist, so all are recorded before a refusal is raised.
         refusal = ""
         for position, (job, created) in enumerate(zip(jobs, results, strict=True)):
             if created.status == "refused":
@@ -171,6 +172,7 @@ class RecordingClient(Client):
                     nominal_ms=delivery.nominal_ms,
                     due_ms=delivery.due_ms,
                     claim_sent_us=sent_us,
+                    # A job may be delivered ahead of time. The rule `early` adds this wait.
                     wait_ms=max(0, delivery.due_ms - claimed.now_ms) if claimed.now_ms else 0,
                 )
             )
@@ -191,6 +193,8 @@ class RecordingClient(Client):
         results = await super().heartbeat(items, **options)
         for item, result in zip(items, results, strict=True):
             if result.lease_remaining_ms:  # a lost lease has none
+                # The node measured the remainder after the send, so the lease surely lasts this
+                # long.
                 until_us = sent_us + result.lease_remaining_ms * 1000
                 self.recorder.record(LeasePromised(token=item.token, until_us=until_us))
         return results

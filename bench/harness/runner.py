@@ -82,6 +82,7 @@ class Runner(AsyncExitStack):
         pool = WorkerPool(
             work, WorkerSetup(name, str(self.directory), urls, lease_ms), self.recorder
         )
+        # The stack unwinds in reverse, so the workers stop while their cluster still runs.
         self.push_async_callback(pool.end)
         return pool
 
@@ -114,6 +115,7 @@ def run_trial(
         return report  # noqa: RET504 — mypy assumes that an exit stack may swallow errors
 
     report = run_in_directory(name, run, keep)
+    # Most reports compute this in a property, which `to_builtins` leaves out.
     violations = report.violations
     report_and_exit(msgspec.to_builtins(report) | {"violations": violations}, violations)
 
@@ -131,6 +133,7 @@ async def run_timeball(*arguments: str | Path, env: Mapping[str, str] | None = N
     try:
         printed, _ = await in_time(command, process.communicate(), STEP_LIMIT_S)
     finally:
+        # Callers stop a command that never ends, such as a worker, by cancelling this call.
         with suppress(ProcessLookupError):
             process.kill()
         await process.wait()

@@ -39,6 +39,7 @@ class Handlers:
         await self._record_start(context, label)
         match label:
             case workload.DURABLE:
+                # The demo counts these records, to show that no replay runs the function again.
                 await context.checkpoint("charge", self._record_start, context, workload.CHECKPOINT)
                 await context.sleep("cooling off", workload.DURABLE_SLEEP_MS)
                 return {"approved_by": await context.receive("approval", str)}
@@ -55,6 +56,7 @@ class Handlers:
             case workload.SLOW:
                 await asyncio.sleep(workload.SLOW_S)
             case workload.ZOMBIE:
+                # The second holder stays busy, so that the late report meets a live lease.
                 await asyncio.sleep(workload.ZOMBIE_REPEAT_S)
         # The rule `repeats` demands a report for this event. A worker rightly drops an outcome that
         # is void, and a timeout could still make it so.
@@ -78,6 +80,7 @@ class Handlers:
             await self._client.complete([late])
 
         task = asyncio.create_task(complete())
+        # The event loop keeps only a weak reference to a task.
         self._late.add(task)
         task.add_done_callback(self._late.discard)
 
@@ -95,5 +98,6 @@ async def work(setup: WorkerSetup) -> None:
                 lease_ms=setup.lease_ms,
                 name=setup.name,
             )
+            # `Watch.ready` waits for this event before a run starts its load.
             recorder.record(WorkerReady())
             await worker.run(grace_ms=DRAIN_MS)

@@ -70,6 +70,7 @@ class WorkerProcess:
         self, main: Callable[[F], None], work: F, *arguments: str, piped: bool = False
     ) -> asyncio.subprocess.Process:
         """Run `main(work)`. With `piped`, its standard input and output are pipes."""
+        # The child imports both by name, so each must be a function at the top of a module.
         modules = f"{main.__module__} as main, {work.__module__} as work"
         program = f"import {modules}; main.{main.__name__}(work.{work.__name__})"
         with self.log.open("ab") as log:
@@ -98,6 +99,7 @@ class WorkerProcess:
 
     def send(self, what: Signal) -> None:
         """Record a signal, then send it."""
+        # The record comes first, so that none of the signal's effects has an earlier time.
         if self._recorder is not None:
             self._recorder.record_signal(self.name, what)
         os.kill(self.pid, SIGNAL_NUMBERS[what])

@@ -68,12 +68,14 @@ async def submit_base_load(client: RecordingClient, now_ms: int, end_ms: int) ->
     await client.submit(IMMEDIATE, [job(IMMEDIATE)] * IMMEDIATE_JOBS)
     span_ms = end_ms - now_ms
     delays = [500 + place * (span_ms - 500) // DELAYED_JOBS for place in range(DELAYED_JOBS)]
+    # Absolute and relative times alternate, so that the rule `early` checks both.
     schedules = [
         At(now_ms + delay) if place % 2 else After(delay) for place, delay in enumerate(delays)
     ]
     await client.submit(DELAYED, [job(DELAYED, schedule) for schedule in schedules])
     second_ms = math.ceil(now_ms / 1000) * 1000
     until_ms = end_ms // 1000 * 1000 + 550
+    # The checkers have no cron parser: each expression must be in their `CRON_PERIODS_MS`.
     every_second = Cron("* * * * * *", until=until_ms, catch_up="all")
     every_other = Cron("*/2 * * * * *", until=until_ms, catch_up="all")
     await client.submit(CRON, [job(CRON, every_second), job(CRON, every_other)])
@@ -120,6 +122,7 @@ async def submit_stream(client: RecordingClient, stop: asyncio.Event) -> None:
     following = loop.time()
     async with asyncio.TaskGroup() as creates:
         while not stop.is_set():
+            # At the limit a create is skipped, because waiting for room would close the loop.
             if not free.locked():
                 creates.create_task(create())
             following += STREAM_SPACING_S

@@ -72,6 +72,8 @@ class Merged:
         self._firsts: array[int] = array("I")
         """The number of such executions at each of those times."""
         self._early = self._duplicates = self._redelivered = 0
+        # Responses are taken in time order across workers, so the lag is that of the first
+        # delivery.
         for at_ns, delivered in heapq.merge(*map(_answers, workers), key=itemgetter(0)):
             self._add(at_ns, delivered)
         self.account = self._account(workers, submitters)
@@ -94,6 +96,8 @@ class Merged:
             if at_ns < max(planned, due_ms) * 1_000_000:
                 self._early += 1
             if lags_us[number] == NEVER:
+                # The array is unsigned, and `NEVER` is reserved. An early delivery was counted
+                # above.
                 lags_us[number] = min(max(0, at_us - planned * 1000), NEVER - 1)
                 jobs[number] = job
                 tokens[number] = token
@@ -112,6 +116,7 @@ class Merged:
         total = self._plan.total
         accepts = bytearray(total)
         for number in itertools.chain.from_iterable(worker.accepted for worker in workers):
+            # A byte would overflow, and only zero, one and more have to be told apart.
             accepts[number] = min(accepts[number] + 1, MAX_COUNT)
         outcomes = submitters[0].outcomes if submitters else bytearray(total)
         for other in submitters[1:]:  # each has its own executions, and nothing for the rest

@@ -344,6 +344,7 @@ def _run(
     if options.urls and (options.secure or not options.archive):
         own = "--secure" if options.secure else "--no-archive"
         raise click.UsageError(f"{own} starts its own cluster, so it cannot be used with --urls")
+    # An option that a client would ignore is refused, so that no report seems to include it.
     if options.client == "library" and options.claim is not None:
         raise click.UsageError("--claim requires --client raw: a Worker sizes its own claims")
     if options.client == "raw" and options.concurrency is not None:
@@ -361,7 +362,9 @@ def _run(
                 plot(figures, result.observed, plot_path)
             shown["plot"] = str(plot_path)
         except (PlotUnavailable, OSError) as error:
+            # The plotting library is optional, and its lack must not cost the measured figures.
             click.echo(f"No plot: {error}", err=True)
+    # With `--json -`, standard output must hold nothing but the JSON.
     _print_verdict(result, is_local=not options.urls, to_stderr=str(json_path) == "-")
     _finish(title, figures, shown, json_path)
 
@@ -377,6 +380,7 @@ def _print_verdict(result: Result, *, is_local: bool, to_stderr: bool) -> None:
     say(result.verdict, fg="yellow" if result.missed else "green", bold=True)
     if figures["versions"]["core"] != "interpreted":
         return
+    # This machine's compiler says nothing about the nodes at `--urls`.
     if is_local and (problem := compiler_problem()):
         say(f"The faster, compiled core cannot be built here, because {problem}.")
     elif is_local and result.missed:

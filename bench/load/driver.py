@@ -116,6 +116,7 @@ class Driver:
         self.show = runner.show
         self.urls = list(urls)
         self.cluster: LocalCluster | None = None
+        # This runs before the nodes start, so that they do not slow the probe.
         self.speed = measure_speed(runner.directory)
         self.core = "unknown"
         """The core of the latest leader, which at `--urls` may differ from this process's."""
@@ -141,6 +142,7 @@ class Driver:
                 admin = await runner.client(driver.urls)
                 created = await admin.create_api_key("bench", ["submit", "work", "read"])
                 assert created.key is not None
+                # The generators inherit this, and `client_credentials` restores it at the end.
                 os.environ["TIMEBALL_API_KEY"] = created.key
             yield driver
 
@@ -218,6 +220,7 @@ class Generator(WorkerProcess):
         self._commands.write(b"stop\n")
         await self._reading
         self.check()
+        # Unpickling is safe: this run's own child has written the file, in a private directory.
         return pickle.loads(self._record.read_bytes())
 
     def check(self) -> None:
@@ -275,6 +278,7 @@ class LoadRun:
         if kill_leader_every_s and driver.cluster is None:
             raise WorkloadFailed("cannot kill nodes of an external cluster; omit --urls")
         driver.show("Starting the load generators")
+        # The stops are registered first, so that a failed start leaves no other process behind.
         for generator in self._generators:
             driver.runner.push_async_callback(generator.end)
         await asyncio.gather(*(generator.prepare() for generator in self._generators))
@@ -342,6 +346,7 @@ class LoadRun:
             done = sum(submitter.progress for submitter in self._submitters)
             self._driver.show(f"Submitting ({done:,})", done / self._plan.total)
             await asyncio.sleep(LOOK_S)
+        # The workers start only now, so the rest of the preloading would be measured as lag.
         if self._workers and wall_ms() > start_ms:
             raise WorkloadFailed(
                 "the first execution became due before all were submitted; preloading was too slow"
@@ -357,6 +362,7 @@ class LoadRun:
 
     async def _drained(self) -> None:
         """Wait until all acknowledged jobs are completed, or progress stops."""
+        # A job whose delivery was lost comes again only when its lease has expired.
         quiet_s = self._plan.lease_ms / 1000 + QUIET_MARGIN_S
         moved_at = time.monotonic()
         seen = (-1, -1)

@@ -24,6 +24,7 @@ def encode(counts: Iterable[tuple[int, int]]) -> str:
     """Return the histogram of (microseconds, count) pairs, in Base64."""
     counters: Counter[int] = Counter()
     for value_us, count in counts:
+        # The header declares `MAX_US` as the highest value, and readers size their counters by it.
         counters[_index(min(value_us, MAX_US))] += count
     body = bytearray()
     position = 0
@@ -40,6 +41,8 @@ def encode(counts: Iterable[tuple[int, int]]) -> str:
 
 
 def _index(value: int) -> int:
+    # This is HdrHistogram's layout: each doubling of the value adds half as many counters as the
+    # first range has. Other tools decode the index, so it must not change.
     shift = max(0, value.bit_length() - _BITS)
     return (shift << (_BITS - 1)) + (value >> shift)
 

@@ -42,6 +42,7 @@ async def headline(directory: Path, options: Options, show: Show) -> Result:
     held = f"no rate down to {rate:,.0f} a second" if miss else describe_held(figures)
     missed = f", {'and' if miss else 'but'} missed {misses[0]}" if misses else ""
     rates = {"rate_target": options.rate, "rate_held": None if miss else rate}
+    # `broken` comes last, so that its sums replace the counts of the last run.
     figures = {**rates, **figures, **broken}
     return Result(f"Held {held}{missed}.", figures, observed, missed=bool(misses))
 
@@ -69,6 +70,7 @@ def fleet_summary(figures: Figures) -> Figures:
     requests = figures["workers"]["claims"] + figures["workers"]["reports"]
     # The 1 is the job's own enqueue.
     per_job = 1 + requests / max(figures["account"]["accepted"], 1)
+    # This is None with `--urls`, or if the leader changed.
     rows["CPU"] = leader_us and f"{leader_us:,.0f} µs of the leader and its archive for each job"
     rows["clients"] = (
         f"{fleet.workers:,} imitated workers of {fleet.slots:,} slots, {fleet.tasks:,} tasks, jobs"

@@ -117,9 +117,11 @@ async def peak(directory: Path, options: Options, show: Show) -> Result:
         probes.append(probe_figures(run[0], why))
         # A guarantee that was broken at any rate must fail the command, whichever run is reported.
         broken.update({name: run[0][name] for name in MUST_BE_ZERO})
+        # Each held rate is higher than the last. The first run is kept in case none is held.
         if kept is None or not why:
             kept = run
         if why:
+            # Each missed rate is lower than the last, so the verdict names the lowest.
             miss = explain(*run)
         return not why
 

@@ -99,6 +99,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     def dues_ms(self, start_ms: int, numbers: Iterable[int]) -> list[int]:
         """When these executions are due, for a run whose first is due at `start_ms`."""
+        # Submitters and the accounting both call this, and must get the same milliseconds.
         rate = self.rate
         if not rate:
             return [start_ms for _ in numbers]

@@ -30,6 +30,7 @@ class PlotUnavailable(Exception):
 
 def _pyplot() -> Any:
     try:
+        # Matplotlib is an optional extra, and every load benchmark imports this module.
         import matplotlib
     except ImportError as error:
         raise PlotUnavailable(f"a plot {needs_extra('plot')}") from error
@@ -130,6 +131,7 @@ def _draw_over_time(axes: Any, observed: Observed) -> None:
     )
     axes.set_xlabel("seconds into the measured window", fontsize=9)
     axes.set_xlim(0, (observed.window_ms[1] - observed.window_ms[0]) / 1000)
+    # A run may have delivered nothing.
     if worst:
         _scale(axes, min(p50), max(worst))
     axes.legend(loc="lower right", bbox_to_anchor=(1, 1), ncols=4, fontsize=9, frameon=False)
@@ -145,6 +147,7 @@ def _by_due_time(observed: Observed) -> tuple[list[float], list[list[int]], int]
     times: list[float] = []
     ordered: list[list[int]] = []
     for begin_ms in range(0, length_ms, span_ms):
+        # Executions are numbered by due time at a fixed rate, so a span of time is a slice.
         first = chosen.start + int(begin_ms * plan.rate / 1000)
         last = min(chosen.stop, chosen.start + int((begin_ms + span_ms) * plan.rate / 1000))
         lags = sorted(lag for lag in observed.merged.lags_us[first:last] if lag != NEVER)

@@ -18,6 +18,8 @@ NEVER = 0xFFFF_FFFF
 """In an array of lags: not delivered."""
 MAX_COUNT = 255
 """The value at which per-execution counters saturate."""
+# `UNKNOWN` must be 0: a new record has it everywhere, and the accounting merges the submitters'
+# records by taking the maximum.
 UNKNOWN = 0
 ACKNOWLEDGED = 1
 REFUSED = 2
@@ -97,6 +99,7 @@ class WorkerRecord(Record):
     def delivered(self, numbers: Sequence[int], deliveries: Sequence[Delivered | Delivery]) -> None:
         """Record the deliveries that arrived since the last call, in order."""
         self.numbers.extend(numbers)
+        # A job's id is a decimal number that rises with the log, which `out_of_order` relies on.
         self.jobs.extend([int(delivery.job_id) for delivery in deliveries])
         self.tokens.extend([delivery.token for delivery in deliveries])
         self.attempts.extend([delivery.attempt for delivery in deliveries])

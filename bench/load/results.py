@@ -98,6 +98,7 @@ def fire_lag_figures(observed: Observed, driver: Driver) -> Figures:
     lags = fire_lags(observed)
     first_ms, last_ms = observed.window_ms
     seconds = (last_ms - first_ms) / 1000
+    # The rate counts what arrived in the window, and the lags what was due in it, however late.
     arrived = observed.merged.arrived_between(first_ms, last_ms)
     cpu_us = cpu_per_execution(observed, arrived)
     figures: Figures = {
@@ -132,6 +133,7 @@ def correctness(observed: Observed) -> Figures:
 
 def violations(figures: Figures) -> list[str]:
     """Return the names of the counts that should be zero, and are not."""
+    # Benchmarks without workers, such as `submit` and `wheel`, have no such counts.
     return [name for name in MUST_BE_ZERO if figures.get(name)]
 
 
@@ -221,6 +223,7 @@ def _cpu_spent_s(before: Mapping[str, Usage], after: Mapping[str, Usage]) -> dic
 def _cluster_cpu_s(observed: Observed) -> float:
     """Return the CPU time of all nodes in the window, with that of the processes killed in it."""
     end_us = observed.window_ms[1] * 1000
+    # A restarted node counts from zero, so the time of its predecessor is added.
     killed_s = sum(kill.cpu_s for kill in observed.kills if kill.at_us < end_us)
     before_s = sum(usage.cpu_s for usage in observed.began.nodes.values())
     after_s = sum(usage.cpu_s for usage in observed.ended.nodes.values())
@@ -284,6 +287,7 @@ def worker_figures(observed: Observed) -> Figures:
 
 def _total(records: Sequence[object], counter: str) -> int | None:
     counts = [getattr(record, counter) for record in records]
+    # The library's client does not count its retries, and 0 would claim that it made none.
     return None if None in counts else sum(counts)
 
 
@@ -334,6 +338,7 @@ def processor_use(observed: Observed) -> Figures:
     spent = _cpu_spent_s(began.nodes | began.generators, ended.nodes | ended.generators)
     return {
         "all": round((ended.processors.busy_s - began.processors.busy_s) / seconds, 2),
+        # A restarted node counts its CPU time from zero, so the difference would be too low.
         "run": None if observed.kills else round(sum(spent.values()) / seconds, 2),
         "stolen": round((ended.processors.stolen_s - began.processors.stolen_s) / seconds, 2),
     }

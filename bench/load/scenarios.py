@@ -142,11 +142,13 @@ def make_plan(driver: Driver, options: Options, **other: object) -> Plan:
         "workers": options.workers,
         "jobs_per_post": options.jobs_per_post,
         "executions_per_claim": claim,
+        # Single claims need more in flight, or their round trips would bound the rate.
         "pollers": POLLERS_UNBATCHED if claim == 1 else POLLERS,
         "submitter_connections": CREATES_UNBATCHED if options.batch == 1 else CREATES,
         **other,
     }
     if options.fleet is not None:
+        # A fleet's jobs are due at once, so each is sent at its planned time and not ahead.
         fields |= {"fleet": options.fleet, "ahead_ms": 0, "submitter_connections": CREATES_OF_FLEET}
     plan = msgspec.convert(fields, Plan)
     if plan.total > MAX_EXECUTIONS:
@@ -199,6 +201,7 @@ async def _set_up_limit(driver: Driver, queue: str, backlog: int) -> None:
     if backlog:
         await client.set_limit(LIMIT, key=queue, max_concurrency=1)
         job = NewJob(queue=queue, limits=(LimitUse(LIMIT, queue),))
+        # The extra job is the one that is claimed below.
         await client.create_many([job] * (backlog + 1))
         # This lease is never completed, so the key stays at its limit and the backlog waits.
         await client.claim(queue=queue, worker="backlog", lease_ms=3_600_000)
@@ -241,6 +244,7 @@ async def fire_lag(directory: Path, options: Options, show: Show) -> tuple[Figur
         observed = await observe_fire_lag(driver, options)
         figures = fire_lag_figures(observed, driver)
     figures["settings"]["pending"] = options.pending
+    # The figures would otherwise pass for the lag during a snapshot.
     if options.snapshot_meanwhile and not figures["snapshots"]["taken"]:
         raise WorkloadFailed("no snapshot was taken in the measured window")
     return figures, observed
@@ -266,6 +270,7 @@ async def submit(directory: Path, options: Options, show: Show) -> Figures:
 async def claim(directory: Path, options: Options, show: Show) -> Figures:
     """Measure the maximum rate of claims and completions on a backlog that is already due."""
     async with options.driver(directory, show) as driver:
+        # The workers start a second after the due time, so that firing is not part of the rate.
         observed = await _due_together(driver, options, hold_workers_ms=1_000)
         at_us = observed.merged.arrivals_us
         leases = observed.merged.account.delivered

@@ -85,6 +85,7 @@ def _why(figures: Figures, observed: Observed) -> str:
         causes += [f'node {one.node} reports "{one.text}"' for one in observed.overloads[:1]]
     if observed.terms:
         causes.append("the leader was killed" if observed.kills else "the leader changed")
+    # A stall is usually the symptom of one of the causes above, so it is the last resort.
     if not causes and (stall["max"] or 0) >= ON_TIME_MS:
         causes.append(f"node {stall['node']} stalled for {stall['max']:,.0f} ms")
     if not causes and is_external:
@@ -94,9 +95,11 @@ def _why(figures: Figures, observed: Observed) -> str:
 
 def _full_machine(cores: Figures, is_external: bool) -> str | None:
     """Time that the host of a virtual machine has stolen counts as that of other programs."""
+    # The busy time is that of the whole machine, so all cores count, whatever the affinity.
     count = os.cpu_count() or math.inf
     if cores["all"] is None or (busy := cores["all"] + cores["stolen"]) < MAX_BUSY * count:
         return None
+    # Nodes at `--urls` may run on this machine, and would be mistaken for other programs.
     foreign = 0 if is_external or cores["run"] is None else busy - cores["run"]
     others = f", {foreign:.1f} with other programs" if foreign >= MIN_FOREIGN_CORES else ""
     return f"no CPU was left ({min(busy, count):.1f} of {count} cores were busy{others})"

@@ -69,6 +69,7 @@ class _Heap:
 
     def insert(self, due_ms: int, item: int) -> object:
         self._inserts += 1
+        # The counter is the handle, and makes equal due times fire in the order of insertion.
         heapq.heappush(self._heap, (due_ms, self._inserts, item))
         return self._inserts
 
@@ -142,6 +143,7 @@ def _contestants(size: int) -> Iterator[tuple[str, TimerStore]]:
 
 
 def _race(contestant: TimerStore, size: int) -> tuple[dict[str, int], list[int]]:
+    # Every contestant gets the same timers, so that their firing orders can be compared.
     rng = random.Random(size)
     dues = [rng.randrange(SPAN_MS) for _ in range(size)]
     began = time.perf_counter_ns()

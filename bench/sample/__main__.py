@@ -41,6 +41,7 @@ async def place_order(client: Client, order: int) -> None:
 
 async def place_orders(client: Client) -> None:
     """Submit orders for ever, at a rate that rises and falls."""
+    # `timeball dev --sample` runs this, and its user may stop nodes. No failed call may end it.
     with suppress(TimeballError):
         await client.update_queue("media", max_concurrency=4)
         await client.update_queue("mail", rate_limit=RateLimit(executions=20))
@@ -91,6 +92,7 @@ async def main() -> None:
         sources = (place_orders, run_reports, return_orders)
         producers = [asyncio.create_task(each(client)) for each in sources]
         try:
+            # The workers handle the signal. Their jobs only sleep, so they need no grace period.
             await asyncio.gather(*(worker.run(grace_ms=0) for worker in workers))
         finally:
             for producer in producers:

@@ -86,6 +86,7 @@ async def refund(order: int) -> dict[str, str]:
 async def handle_return(order: int) -> dict[str, str]:
     """A durable task: wait for the parcel, and for the message `inspection` with a condition."""
     run = current_execution()
+    # The task is replayed after its waits, and the checkpoint keeps it from printing again.
     label = await run.checkpoint("print label", _print_label, order)
     await run.sleep("parcel in transit", timedelta(seconds=20))
     try:

@@ -23,6 +23,7 @@ from timeball.bench.verify.history import (
 )
 from timeball.bench.verify.run import Run, instant_ms
 
+# This must equal the default of the nodes' `catch_up_grace_ms`.
 GRACE_MS = 10_000
 """A run at most this late is not coalesced. Only a longer outage may coalesce nominal times."""
 SLACK_MS = 1_000
@@ -63,6 +64,7 @@ def check_accounted(run: Run, finding: Finding) -> None:
                 f"{len(missing)} nominal times did not run, {counts.coalesced} are counted as"
                 f" coalesced; missing: {_sample(missing)}",
             )
+        # With `catch_up="one"`, a time that does not run is coalesced, and never missed.
         if counts.missed:
             finding.violated(view.job_id, f"missed {counts.missed} times despite catch_up=one")
         if view.state != "completed" or view.next_fires:
@@ -185,6 +187,7 @@ def lags_ms(run: Run) -> dict[str, list[float]]:
     starts = [event.at_us - BEFORE_MS * 1000 for event in injected]
     ends = {event.number: event.at_us for event in run.of(FaultRecovered)}
     found: dict[str, list[float]] = defaultdict(list)
+    # Only the first delivery counts. A redelivery would measure the lease, not the firing.
     for delivery, *_ in run.deliveries.values():
         nominal_us = delivery.nominal_ms * 1000
         place = bisect_right(starts, nominal_us) - 1

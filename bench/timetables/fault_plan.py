@@ -46,6 +46,7 @@ def plan_faults(
     rotation = ["kill_leader", "freeze_leader", "cut"]
     rng.shuffle(rotation)
     spacing_ms = spacing_s * 1000
+    # The first mark leaves room for a fault that comes `BEFORE_MS` ahead of it.
     first_ms = (from_ms + BEFORE_MS) // spacing_ms * spacing_ms + spacing_ms
     for place, mark_ms in enumerate(range(first_ms, until_ms, spacing_ms)):
         kind = rotation[place % len(rotation)]
@@ -61,6 +62,7 @@ def plan_faults(
                 number=place + 1,
                 kind=kind,
                 hold_s=_hold_s(kind, rng, spacing_s, pause_s),
+                # `Nemesis.inject_at` follows the given times, and takes no rest.
                 rest_s=0.0,
                 pick=rng.randrange(60),
             ),

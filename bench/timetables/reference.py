@@ -19,6 +19,7 @@ from timeball.client.messages import Cron, Every, ExecutionView, JobView, Schedu
 
 PERIODS_MS = {"each-second": 1_000, "each-minute": 60_000}
 """The period of each kind of schedule, by label."""
+# Several have offsets that are no whole hours, or unusual rules for daylight saving.
 ZONES = (
     "UTC",
     "Europe/Berlin",
@@ -33,6 +34,7 @@ ZONES = (
 )
 NOT_RUN = frozenset(("skipped", "cancelled"))
 """States of executions that stand for a nominal time and did not run."""
+# The general checkers must know these expressions too: see `CRON_PERIODS_MS`.
 _CRON = {"each-second": ("* * * * * *",), "each-minute": ("* * * * *", "0 * * * * *")}
 
 
@@ -76,6 +78,7 @@ def timetable_records(run: Run) -> Iterator[TimetableRecord]:
     for creation in run.creations.values():
         schedule = creation.schedule
         view = run.jobs.get(creation.job_id)
+        # The rule `lost` reports a job that the cluster no longer has.
         if view is None or view.timetable is None or not isinstance(schedule, Every | Cron):
             continue
         runs = [e for e in run.executions_by_job.get(view.job_id, []) if e.state not in NOT_RUN]

@@ -103,6 +103,7 @@ def _by_kind(
             silence_ms=silences.get(kind),
         )
         for kind in (QUIET, *KINDS)
+        # `QUIET` has lags but no faults, and a short fault may have met no occurrence.
         if kind in counts or kind in lags
     }
 

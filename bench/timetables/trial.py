@@ -33,6 +33,7 @@ CREATED_WITHIN_MS = 5_000
 """A timetable whose only time is sooner may be created after it."""
 SETTLE_MS = 2_000
 """Time from the creation of the schedules to the first fault."""
+# The rules compare every nominal time with the final listings, so retention must drop none.
 LIMITS = {"keep_finished": 1_000_000, "keep_dead": 1_000_000}
 """Everything stays in memory."""
 
@@ -69,6 +70,8 @@ class TimetablesRound(Round):
             ]
             if jobs and reference.fire_times(label, now_ms + CREATED_WITHIN_MS, until_ms):
                 await client.submit(label, jobs)
+        # Ordinary workers may all wait at a silent node, which would be measured as the cluster's
+        # lag.
         return await self._sidecars(stop)
 
     async def inject_faults(self, nemesis: Nemesis) -> None:

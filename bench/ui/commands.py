@@ -63,6 +63,7 @@ class _Filler:
     async def fill(self, url: str) -> dict[str, str]:
         """Return the address of each page on the node at `url`, by name."""
         await asyncio.gather(*map(self._fill_queue, QUEUES))
+        # The archive is written in the background, and must not still be busy during the timing.
         await self._wait_for_archive()
         for number in range(SCHEDULES):
             cron = Cron(f"{number} */2 * * *")
@@ -133,6 +134,7 @@ async def _load(page: Page, url: str) -> _Load:
     await page.goto("about:blank")
     await page.goto(url)
     await until_loaded(page)
+    # `LOADED` also matches a page that shows an error, whose time would mean nothing.
     if problems := await page.get_by_role("alert").all_inner_texts():
         raise WorkloadFailed(f"{url} shows an error: {problems[0]}")
     return _Load(*await page.evaluate("window.loadTimes"))
@@ -150,6 +152,8 @@ def _compare(small: Sequence[_Load], large: Sequence[_Load]) -> Figures:
 
 async def compare_page_loads(size: int, rounds: int, directory: Path, show: Show) -> Figures:
     """Return each page's median load time at both sizes, with its files in the browser's cache."""
+    # The jobs in flight need room beside the pending ones: `_fill_queue` would wait for ever for
+    # one that was refused.
     limits = {"max_pending": 2 * (size + len(QUEUES) * MAX_BATCH)}
     async with AsyncExitStack() as stack:
         page = await (await stack.enter_async_context(chromium())).new_page()
@@ -166,6 +170,7 @@ async def compare_page_loads(size: int, rounds: int, directory: Path, show: Show
             await _load(page, addresses[-1]["cluster"])
         pages = {}
         for name in addresses[0]:
+            # The two clusters alternate, so that a change in the host's speed affects both alike.
             loads = [[await _load(page, one[name]) for one in addresses] for _ in range(rounds)]
             pages[name] = _compare(*zip(*loads, strict=True))
             show(f"{name}: {pages[name]}")
@@ -200,6 +205,7 @@ async def _overviews(url: str) -> AsyncIterator[list[int]]:
         for page in pages:
             await page.goto(f"{url}/ui/")
             await until_loaded(page)
+        # This comes after the loads, which at idle priority could starve on a busy machine.
         await _lower_priority(browser)
         statuses: list[int] = []
         for page in pages:

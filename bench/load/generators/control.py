@@ -57,11 +57,13 @@ class Control:
 
     def sent(self, count: int) -> None:
         """Report that everything is submitted; `stopped` comes next."""
+        # The final count goes first: on "sent", the driver compares it with the completions.
         print(f"progress {count}", flush=True)
         print("sent", flush=True)
 
     def done(self, record: Record) -> None:
         """Write the record, and signal that."""
+        # The driver reads the file as soon as it sees "done".
         self._record_path.write_bytes(pickle.dumps(record))
         print("done", flush=True)
 

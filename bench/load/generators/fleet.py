@@ -91,6 +91,7 @@ class FleetWorker:
         part = max(-(-self._fleet.slots // self._max_open), MIN_CLAIM_SIZE)
         while self._open_claims < self._max_open:
             size = min(part, self._free_slots)
+            # While another claim is open, a small one is not worth its request.
             if size < (part // 2 if self._open_claims else 1):
                 return
             self._open_claims += 1
@@ -145,6 +146,7 @@ class FleetWorker:
         self._log.delivered(numbers, executions)
         self.held += len(executions)
         for number, one in zip(numbers, executions, strict=True):
+            # The durations vary, or the jobs of one claim would all end and be reported together.
             job_s = self._fleet.job_ms / 1_000 * (0.5 + self._random.random())
             self._loop.call_later(job_s, self._end, number, Success(one.execution_id, one.token))
 
@@ -175,6 +177,7 @@ class FleetWorker:
         self._gather()
 
     def _post(self, path: bytes, body: bytes, extra: bytes, then: Callable[[bytes], None]) -> None:
+        # A connection carries one request at a time, and a waiting claim must not delay a report.
         line = self._idle.pop() if self._idle else self._connect()
 
         def answered(status: int, answer: bytes) -> None:
@@ -191,6 +194,7 @@ class FleetWorker:
 async def work(plan: Plan, number: int, control: Control) -> None:
     """Run this process's share of the fleet, from the driver's start signal to its stop signal."""
     assert plan.fleet is not None
+    # Each of hundreds of imitations has several connections.
     raise_open_files_limit()
     leaders = Leaders(plan.urls)
     log = WorkerRecord()

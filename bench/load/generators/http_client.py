@@ -101,6 +101,7 @@ class Connection(asyncio.Protocol):
         answered: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
 
         def ended(answer: Answer | None) -> None:
+            # A timeout may have cancelled the future before the connection ends.
             if not answered.done():
                 answered.set_result(answer)
 
@@ -154,6 +155,7 @@ class Connection(asyncio.Protocol):
         ended = self._ended
         self._ended = None
         if ended is None or len(received) > self._end:
+            # This is put back, so that `connection_lost` reports the request as lost.
             self._ended = ended
             self.close()  # unsolicited response
             return
@@ -305,10 +307,12 @@ class LeaderConnection:
             # serve now, which needs a search for the leader.
             if status not in UNAVAILABLE or _OVERLOADED in body:
                 then = self._then
+                # This is cleared before the call, because `then` usually posts the next request.
                 self._then = None
                 assert then is not None
                 then(status, body)
                 return
+            # A 500 is a defect of the node. It is retried, but the report must show it.
             if status == INTERNAL_ERROR:
                 self.internal_errors += 1
         if not self._closed:
@@ -337,6 +341,7 @@ async def watching(lines: Sequence[LeaderConnection]) -> AsyncIterator[None]:
     """Drop stuck connections while the block runs, and close all of them afterwards."""
     loop = asyncio.get_running_loop()
 
+    # One sweep costs less than a timer for each request.
     async def watch() -> None:
         while True:
             await asyncio.sleep(1.0)

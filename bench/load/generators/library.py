@@ -51,6 +51,7 @@ _started: list[tuple[int, str, Delivery]] = []
 @task
 async def stamp(payload: str) -> None:
     """Note when this call started."""
+    # Parsing waits for `log_started`, so that it adds no lag to the calls that follow.
     _started.append((time.time_ns(), payload, current_execution().delivery))
 
 
@@ -111,6 +112,7 @@ async def work(plan: Plan, _number: int, control: Control) -> None:
         await control.ready()
         async with worker:
             await control.stopped(lambda: client.log.settled)
+    # Calls that were never reported still count as deliveries.
     client.log_started()
     control.done(client.log)
 
@@ -137,6 +139,7 @@ class LibrarySubmitter(Submissions):
         except (Overloaded, Unavailable):
             outcomes = [REFUSED] * len(numbers)
         except OutcomeUnknown:
+            # These jobs may exist, so the accounting counts them as neither refused nor lost.
             outcomes = [UNKNOWN] * len(numbers)
         else:
             outcomes = [REFUSED if one.status == "refused" else ACKNOWLEDGED for one in results]

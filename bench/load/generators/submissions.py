@@ -51,6 +51,7 @@ class Submissions(ABC):
     async def submit_all(self) -> None:
         """Send all batches and wait for every response."""
         plan = self._plan
+        # Submitters take the batches in turn, so that each has an even load throughout the run.
         for batch in range(self._number, plan.batches, plan.submitters):
             planned_ns = plan.planned_ns(self._start_ms, batch) if self._steady else 0
             while (wait_ns := planned_ns - time.time_ns()) > 0:  # noqa: ASYNC110 - wall clock
@@ -81,6 +82,7 @@ class Submissions(ABC):
         sending = asyncio.create_task(self.submit_all())
         stopped = asyncio.create_task(control.stopped(lambda: self.acknowledged))
         try:
+            # The driver may say stop before all is sent, if the run has ceased to make progress.
             await asyncio.wait([sending, stopped], return_when=asyncio.FIRST_COMPLETED)
             if sending.done():
                 sending.result()

@@ -85,6 +85,7 @@ class Jobs:
                 limits=(LimitUse(LIMIT, digits),) if plan.limit_keys else (),
             )
         )
+        # The template is a format string, and any encoded byte may happen to be a `%`.
         parts = sample.replace(b"%", b"%%").replace(digits.encode(), b"%010d")
         # The sample is so large that MessagePack gives it eight bytes, which fit any due time.
         self._template = parts.replace(DUE_SAMPLE_MS.to_bytes(8, "big"), b"%b")
@@ -100,6 +101,7 @@ class Jobs:
 
     def one(self, number: int, due_ms: int) -> bytes:
         """One job."""
+        # A fleet's jobs are due at once, so they have no due time to fill in.
         if self._calls:
             return self._calls[number % len(self._calls)] % number
         values = (number, due_ms.to_bytes(8, "big"), *((number,) if self._keyed else ()))
@@ -132,6 +134,7 @@ class Submitter(Submissions):
         call_later: CallLater,
     ) -> None:
         super().__init__(plan, number, start_ms, len(lines))
+        # This is an argument so that tests and `make cost` can drive the class without real timers.
         self._call_later = call_later
         self._name = f"{plan.name}-s{number}"
         self._free = list(lines[: self._capacity])
@@ -188,6 +191,7 @@ async def submit(plan: Plan, number: int, control: Control) -> None:
     leaders = Leaders(plan.urls)
     lines = [LeaderConnection(leaders) for _ in range(plan.submitter_connections)]
     async with watching(lines):
+        # Preloaded mode uses only these connections. Any other opens with its first request.
         for line in lines[:PRELOADING]:
             await line.connect()
         start_ms = await control.ready()

@@ -77,6 +77,7 @@ class LoadWorker:
     ) -> None:
         self._plan = plan
         self._name = f"{plan.name}-w{number}"
+        # This is an argument so that tests and `make cost` can drive the class without real timers.
         self._call_later = call_later
         claim = Claim(
             queue=plan.queue,
@@ -131,6 +132,7 @@ class LoadWorker:
         try:
             await self._finished.wait()
         finally:
+            # A timeout may cancel the wait, and the record must still have every delivery.
             self._record_deliveries()
 
     def _deliver(self, executions: list[Delivered]) -> None:
@@ -157,6 +159,7 @@ class LoadWorker:
             body = _encoder.encode(_Successes(self._successes[:limit]))
             self._complete(self._free.pop(), self._numbers[:limit], body)
             del self._numbers[:limit], self._successes[:limit]
+        # While this stays true, `_deliver` sets no timer: the next free reporter sends the rest.
         self._gathering = bool(self._successes)
 
     def _complete(self, line: LeaderConnection, numbers: list[int], body: bytes) -> None:
@@ -186,6 +189,7 @@ class LoadWorker:
 async def work(plan: Plan, number: int, control: Control) -> None:
     """Work from the driver's start signal to its stop signal."""
     leaders = Leaders(plan.urls)
+    # A claim occupies its connection while it waits, so completions have their own.
     pollers = [LeaderConnection(leaders) for _ in range(plan.pollers)]
     reporters = [LeaderConnection(leaders) for _ in range(plan.reporters)]
     lines = [*pollers, *reporters]
