@@ -78,7 +78,7 @@ class DispatchSettings(msgspec.Struct, frozen=True, kw_only=True):
                 raise ValueError(f"{name} must be at least {least}")
         if self.lookahead_span_max_ms < self.lookahead_span_ms:
             raise ValueError("lookahead_span_max_ms must be at least lookahead_span_ms")
-        # That bound is a replicated rule: the state grants no lease earlier before its due time.
+        # `MAX_LOOKAHEAD_MS` is a replicated rule: the state grants no lease further ahead.
         if self.lookahead_ms > MAX_LOOKAHEAD_MS:
             raise ValueError(
                 f"lookahead_ms must be at most {MAX_LOOKAHEAD_MS}, or leases are refused"

@@ -29,7 +29,7 @@ from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.wheel import Timer, TimingWheel
 
 _CAUSES_CHECKED: Final = 100
-# Each such code adds a tag to every claim of other code, and a worker may send any code.
+# Each code that declines adds a tag to every claim of other code, and a worker may send any code.
 MAX_CODES: Final = 32
 """The codes that may have declined the executions of one queue. Further ones are refused."""
 

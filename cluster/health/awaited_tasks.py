@@ -41,7 +41,7 @@ class AwaitedTasks:
         if not (self._until_s or self.of_peers):
             return False
         slot = _slot_of(job)
-        # If so, the leader does not let the worker delay its report. An old slot costs only
+        # A worker may not delay its report on such a job. An outdated slot only costs more
         # requests.
         return slot in self._until_s or slot in self.of_peers
 

@@ -36,7 +36,7 @@ class CpuTime(NamedTuple):
 
 def read_cpu_time(pid: int, total_s: float) -> CpuTime:
     """Read a process's main thread. Without Linux's figures, use its total CPU time instead."""
-    # An event loop runs in the main thread, and only this file has its wait for a CPU.
+    # An event loop runs in the main thread, and `schedstat` has that thread's wait for a CPU.
     try:
         running_ns, waiting_ns, _ = map(int, Path(f"/proc/{pid}/schedstat").read_bytes().split())
     except (OSError, ValueError):

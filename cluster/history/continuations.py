@@ -237,7 +237,7 @@ def _origin(
     Steps that run a second time on purpose need new keys, and so do those after a clean-up.
     """
     value = {"from": _id_of(ended)}
-    # These are the idempotency keys of steps. A later generation has keys of its own.
+    # Only generation 0 inherits its steps' idempotency keys. A later one has keys of its own.
     earlier = table.checkpoints.get(CONTINUED_CHECKPOINT) if table.generation == 0 else None
     if keeps_keys:
         value["keys"] = f"{value['from']}/{table.generation}"

@@ -135,7 +135,7 @@ class Compactor:
         self._member = member
         self._archive = archive
         self._timer: asyncio.TimerHandle | None = None
-        # It is not stored, so a restarted node checks the latest compaction again.
+        # The index is not stored, so a restarted node checks the latest compaction again.
         self.index = 0
         """The log index of the latest compaction that this node has completed."""
 

@@ -222,7 +222,7 @@ def _config_text(
         "# Every node uses this file. It holds no secret. Paths are relative to it.",
         f"name = {quoted(name)}",
     ]
-    # Nodes on different hosts share their ports. DNS names ignore case.
+    # Nodes on different hosts use the same ports. DNS names ignore case.
     on_host: Counter[str] = Counter()
     for node, host in nodes:
         http = Address(host, base_port + on_host[host.lower()])

@@ -73,7 +73,7 @@ class Expired(ConsensusError):
         super().__init__("the deadline passed before the proposal was written to the log")
 
 
-# This is only the default of `RaftSettings.no_space_error`. A directory words its own.
+# This is only the default of `RaftSettings.no_space_error`. A directory's node has its own text.
 NO_SPACE_TO_LEAD = (
     "this node is low on disk space and no other node is the leader; free some space, or lower "
     "`process.min_free_mib`"

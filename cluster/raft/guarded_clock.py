@@ -41,8 +41,8 @@ class GuardedClock:
     def expect_peers(self) -> None:
         """Stop following every step, because the cluster has more than one node now."""
         if self._alone:
-            # Its own word is no majority any more. The offset is read again, because a node that is
-            # alone follows steps without recording them.
+            # This node's clock alone is no majority any more. The offset is read again, because a
+            # node that is alone follows steps without recording them.
             self._alone = self.confirmed = False
             self.offset_ms = self._seen_offset_ms = self.wall_offset_ms()
 

@@ -102,5 +102,5 @@ class Members(msgspec.Struct, frozen=True, array_like=True, dict=True):
 
 
 def _by_name(nodes: Iterable[ClusterMember]) -> tuple[ClusterMember, ...]:
-    # Files may list the nodes in any order. Each node times its snapshots by its place in this one.
+    # Files may list the nodes in any order, but each node times its snapshots by its position.
     return tuple(sorted(nodes, key=lambda node: node.name))

@@ -112,6 +112,6 @@ class WrittenEntry:
         """The slots of its proposals, without riders."""
         self.slots = slots
         self.backlogged = backlogged
-        # It shows how long the oldest write has waited, by which group commit detects congestion.
+        # Group commit detects congestion by how long the oldest write has waited.
         self.oldest = min([proposal.deadline for proposal in proposals])
         """The earliest deadline of its proposals."""

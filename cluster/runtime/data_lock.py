@@ -217,8 +217,7 @@ class DataLock:
             began = (time.monotonic(), time.time())
             others = self._list_others()
             if not others:
-                # The right counts from before the listing, since a newcomer may appear right after
-                # it.
+                # A listing is valid from its start, since a newcomer may appear right after that.
                 self._listed_at = began
                 return
             for record in others:

@@ -132,7 +132,7 @@ def _cgroup_limits(root: Path) -> Iterator[int]:
         group = PurePosixPath(path.lstrip("/"))
         for directory in (group, *group.parents):
             for name in names:
-                # A cgroup without a limit has the word "max".
+                # In version 2, a cgroup without a limit has the word "max".
                 yield from map(int, filter(str.isdecimal, _lines(root / mount / directory / name)))
 
 

@@ -62,8 +62,8 @@ class TimeSlice:
             loop.call_soon(self._end, _REST_ITERATIONS)
 
     def _end(self, rest: int) -> None:
-        # The slice stays used up for several iterations, because a Raft message needs more than one
-        # to be read, synced and answered.
+        # After a long step, the slice stays used up for several iterations, because a Raft message
+        # needs more than one to be read, synced and answered.
         if rest and self.clock() >= self.ends_s + LONG_S:
             asyncio.get_running_loop().call_soon(self._end, rest - 1)
         else:

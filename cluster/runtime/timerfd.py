@@ -37,7 +37,7 @@ def best_timers() -> Iterator[Timers]:
         yield LoopTimers()
         return
     call_soon = asyncio.get_running_loop().call_soon
-    # A loop's own timers add up to 2 ms to each delivery (decision 0024).
+    # A loop's own timers wait whole milliseconds, which delays deliveries (decision 0024).
     with closing(AlignedTimers(TimerFd, call_soon, time.monotonic_ns, time.time_ns)) as timers:
         yield timers
 

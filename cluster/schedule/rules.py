@@ -74,7 +74,7 @@ def times_after(rule: Every | Cron | At, after_ms: int) -> Iterator[int]:
     if isinstance(rule, Interval) and rule.time_zone:
         return (step.at_ms for step in calendar_intervals.steps_after(rule, after_ms))
     if isinstance(rule, Every):
-        # It never ends. The walk in `timetable` stops at the schedule's bounds.
+        # This iterator never ends. The walk in `timetable` stops at the schedule's bounds.
         return itertools.count(_first_of_every(rule, after_ms), rule.interval_ms)
     return iter(rule.times_ms[bisect_right(rule.times_ms, after_ms) :])
 
@@ -89,7 +89,7 @@ def count_between(rule: Every | Cron | At, after_ms: int, to_ms: int) -> int:
     if isinstance(rule, Cron):
         expression = parse(rule.expression)
         tz = zone(rule.time_zone)
-        # That function excludes its upper bound, and this one includes it.
+        # `fire_times.count` excludes its upper bound, but `to_ms` is included.
         return fire_times.count(expression, tz, _second_after(after_ms), to_ms // 1000 + 1)
     if isinstance(rule, Interval) and rule.time_zone:
         return calendar_intervals.count_between(rule, after_ms, to_ms)

@@ -56,7 +56,7 @@ def _validate_bounds(timetable: Timetable, is_new: bool) -> None:
     # An `until_ms` of 0 means that there is no end.
     if is_new and 0 < timetable.until_ms < timetable.start_ms:
         raise TimetableError("until", "must not be earlier than start")
-    # Here 0 means no limit.
+    # A `max_runs` of 0 means that there is no limit.
     require_range("max_runs", timetable.max_runs, 0, MAX_RUNS)
     require_range("jitter_ms", timetable.jitter_ms, 0, MAX_JITTER_MS)
 

@@ -146,7 +146,7 @@ def _by_name(call: dict[str, Any]) -> dict[Any, Any]:
 
 def _is_call(payload: dict[str, Any]) -> bool:
     named = type(payload.get("task")) is str
-    # A call without arguments has no `args`. Other keys then show it to be a user's own map.
+    # A call without arguments has no `args`. Such a map with unknown keys is a user's own.
     return named and ("args" in payload or _CALL_KEYS.issuperset(payload))
 
 

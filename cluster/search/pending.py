@@ -220,5 +220,5 @@ def _distinct(state: StateMachine, job: Job) -> Iterable[Execution]:
     """Return a job's unfinished executions. Those that were never leased are all alike."""
     if job.recurrence is None:
         return state.executions_of(job)
-    # They all have the token 0, so a large backfill costs as much as one execution.
+    # Those never leased share the token 0, so a large backfill costs as much as one execution.
     return {one.token: one for one in job.recurrence.live.values()}.values()

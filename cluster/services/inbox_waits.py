@@ -59,7 +59,7 @@ class InboxWaits:
         recipient = state.execution(*refusal.recipient)
         if recipient is None or asker.cancel_requested:
             return None
-        # Nothing removes a refusal. Progress on either side shows that it may be out of date.
+        # A refusal stays after its wait has ended. Progress on either side may mean that it has.
         return recipient if refusal.progress == (_progress(asker), _progress(recipient)) else None
 
 

@@ -39,7 +39,7 @@ def settings_of(services: Services, name: str) -> tuple[QueueSettings, int]:
 
 async def queue_views(call: ScopedCall, names: list[str]) -> list[QueueDetails]:
     """Render queues with their current settings."""
-    # All queues share one, so that its count of examined jobs covers the whole request.
+    # All queues share one diagnosis, so that `examined` counts the work of the whole request.
     diagnosis = call.services.diagnosis()
     views = []
     for name in names:

@@ -56,7 +56,7 @@ class QueueScope:
 
     def allows_limit(self, name: str) -> bool:
         """Return whether the key was given a limit."""
-        # `in_scope` takes an empty list for no restriction, but a key without limits has none.
+        # `in_scope` takes an empty list for no restriction, but a key given no limits may use none.
         return bool(self.limits) and in_scope(self.limits)(name)
 
     def require_limit(self, name: str, field: str) -> None:

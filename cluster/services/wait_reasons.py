@@ -42,7 +42,7 @@ def extent_and_remedy(delay: Delay) -> str:
     """Return the sentences that follow the cause in a finding or a notification."""
     extent = f"{delay.jobs:,} waiting, the oldest for" if delay.jobs else "It has lasted"
     if delay.cause.is_intended:
-        # For an intended cause, such as a pause, the time is that of the cause and not of a job.
+        # The time of a pause is its own age, and not the wait of a job.
         extent = f"{delay.jobs:,} waiting. It has lasted"
     return f"{extent} {format_duration(max(delay.waited_ms, 0))}. {remedy_of(delay.cause)}."
 

@@ -62,7 +62,7 @@ def _start_before_ms(execution: Execution) -> int:
 
 def is_recalled(state: StateMachine, execution: Execution, now_ms: int) -> bool:
     """Return whether a lease that has not started is stopped by its expiry, a pause or a hold."""
-    # The dispatcher tells a worker in a heartbeat's response, which then releases the lease.
+    # A heartbeat's response tells the worker, and the worker then releases the lease.
     # `NEVER_MS` is lower than any real time.
     if NEVER_MS < _start_before_ms(execution) <= now_ms:
         return True

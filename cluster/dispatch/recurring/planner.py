@@ -143,8 +143,8 @@ class Planner:
 
     def step(self, now_ms: int) -> None:
         """Plan some due jobs, then waiting jobs as far as the budget allows."""
-        # A long gap means a new leader, a freeze or a step of the clock. Only what came due before
-        # it can count as missed; see `catchup`.
+        # A long gap means a new leader, a freeze or a step of the clock. A planned occurrence that
+        # comes due after the gap is not missed just because it waits here; see `catchup`.
         if not 0 <= now_ms - self._ticked_ms <= self._grace_ms:
             self._awake_since_ms = now_ms
         self._ticked_ms = now_ms

@@ -139,7 +139,7 @@ class RealFile:
                 self._confirm()
                 written = files.pwrite(self._fd, view, offset)
                 offset += written
-                # It follows each partial write, so that the size is right after an error too.
+                # The size is updated after each partial write, so that it is right after an error.
                 self._size = max(self._size, offset)
                 view = view[written:]
 

@@ -47,7 +47,7 @@ class IoThread:
             thread = threading.Thread(target=self._run, args=(loop,), name="journal", daemon=True)
             thread.start()
             self._thread = thread
-        # It is taken here and not in the thread, so that `wait` also covers a task that is queued.
+        # The lock is taken here and not in the thread, so that `wait` also covers a queued task.
         self._in_flight.acquire()
         self._queue.put((work, ended))
 

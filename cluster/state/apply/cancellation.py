@@ -36,7 +36,7 @@ def cancel(store: Store, execution: Execution, why: str = "", *, force: bool = F
     table = execution.table
     waits = execution.state is ExecutionState.SCHEDULED
     timeout_ms = execution.job.options.cleanup_timeout_ms
-    # The wait for the job that had its key is stored before any of the task's code has run.
+    # The `PREDECESSOR` checkpoint is stored before any of the task's code has run.
     has_begun = not waits or (table is not None and bool(table.checkpoints.keys() - {PREDECESSOR}))
     # A pause would keep the clean-up from being leased, and the job's deadline must not end it.
     tables.end_pause(store, execution)

@@ -30,7 +30,7 @@ def replay(store: Store, operation: Replay) -> list[ItemResult]:
     """Give dead executions a new attempt budget. Their earlier attempts are kept."""
     letters = operation.executions
     results = [ItemResult.UNKNOWN] * len(letters)
-    # A parent replays its dead children. One that came later would then be reported as not dead.
+    # A parent replays its dead children, so a child listed after it would be reported as not dead.
     for place in replays.children_first([store.execution(one[0], one[1]) for one in letters]):
         results[place] = _replay(store, letters[place], operation)
     return results
