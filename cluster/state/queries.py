@@ -153,7 +153,7 @@ class StateReader:
         self.store_uses: Mapping[tuple[str, str], StoreUse] = store.store_uses
         """By queue and app."""
         self.served: Collection[str] = store.served
-        """The queues that have ever had a worker, up to `limits.MAX_SERVED_QUEUES`."""
+        """The queues that have ever had a worker, up to `bounds.MAX_SERVED_QUEUES`."""
         self.worker_profiles = store.worker_profiles
         self.draining_versions: Collection[str] = store.draining_versions
         self.owed_reactions: Collection[object] = store.owed_reactions
@@ -189,8 +189,8 @@ class StateReader:
         self.bulk_actions = store.bulk_actions
         """The running bulk actions, and the latest that have ended."""
         self.notification_rules = store.notification_rules
-        self.ended_schedules = store.ended_schedules
         """The notification rules, by name."""
+        self.ended_schedules = store.ended_schedules
 
     @property
     def settings(self) -> ClusterSettings:

@@ -42,7 +42,6 @@ EXECUTION_STATES: Final[dict[str, ExecutionState]] = {
 
 def api_names(members: Iterable[T], literal: Any) -> dict[T, Any]:
     """Map the members of an enum to their names in lower case, if the API's `literal` has them."""
-    # The other members are refusals, which the endpoints turn into errors.
     return {one: one.name.lower() for one in members if one.name.lower() in get_args(literal)}
 
 

@@ -73,7 +73,7 @@ def merge(store: Store, execution: Execution, new: NewJob, policy: RetryPolicy) 
     job.partition_key = new.partition_key
     job.timeout_ms = new.timeout_ms
     job.options = options
-    # A repair of log time would otherwise restart that delay in place of the debounce.
+    # A repair of log time would otherwise restart the job's own delay in place of the debounce.
     job.delay_ms = NOT_RECORDED  # an edit may have set it
     store.recharge_job(job)
     # The deadline counts from the new due time, and the new options may have none.

@@ -87,7 +87,7 @@ def _rewind_execution(store: Store, execution: Execution, from_ms: int) -> None:
     if delay_ms >= 0 and options.expires_after_ms and not has_turn:  # the nominal time stays
         by_ms = min(next_ms + options.expires_after_ms, MAX_TIME_MS)
         job.options = replace(options, expires_ms=min(options.expires_ms or by_ms, by_ms))
-    # It is read first, because `rewind` would cut a deadline's start that rightly lies ahead.
+    # The deadline's start is read first, because `rewind` would cut one that rightly lies ahead.
     began_ms = counts_from_ms(execution)
     execution.rewind(now_ms)
     if table is not None and is_delayed:  # its expiry still counts from its due time

@@ -32,7 +32,7 @@ def before_edit(store: Store, job: Job, recurrence: Recurrence, payload: bytes) 
             # A run that has never been leased takes the new definition.
             if run.token:
                 recurrence.keep_definition(run.nominal_ms, before)
-        # Below that level only dead letters keep theirs, because they may be replayed.
+        # Below `RUN_DEFINITIONS`, only dead letters keep theirs, because they may be replayed.
         elif keeps_ended or run.state is ExecutionState.DEAD:
             recurrence.keep_definition(run.nominal_ms, before)
         elif run.nominal_ms not in recurrence.begun:
@@ -49,7 +49,7 @@ def before_move(store: Store, job: Job, recurrence: Recurrence) -> None:
     in_queue: dict[Definition, Definition] = {}
     for run in store.executions_of(job):
         kept = recurrence.begun.get(run.nominal_ms, present)
-        # A run that has a queue already ended before an earlier move.
+        # If its definition names a queue, the run had ended before an earlier move.
         if run.state in TERMINAL and not kept.queue:
             if kept not in in_queue:
                 in_queue[kept] = replace(kept, queue=job.queue)

@@ -40,7 +40,7 @@ def move_schedule(store: Store, old_id: int, name: str, new: NewJob) -> Changed:
         return Changed(ChangeStatus.OTHER_VERSION)
     if new.timetable is None or new.idempotency_key:
         return Changed(ChangeStatus.INVALID)
-    # It is read first, because creating a job drops the ended copy of its name.
+    # The ended copy is read first, because creating a job of that name drops it.
     finished = store.ended_schedules.by_name.get(name)
     if is_new := name not in store.names:
         # With a record, even an empty one, the job is created without a first run.

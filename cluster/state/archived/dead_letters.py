@@ -253,7 +253,8 @@ def _refusal(store: Store, letters: list[DeadLetter]) -> ChangeStatus | None:
         return ChangeStatus.FULL
     demand: dict[str, Usage] = {}
     for one in letters:
-        # No jobs are counted here, because `_has_capacity` has checked `max_pending`.
+        # No jobs are counted: `_has_capacity` has checked the cluster's `max_pending`, and the
+        # queue's own does not apply.
         add_usage(demand, one.execution.job.queue, 0, one.execution.size)
     return budget.refusal_of_all(store, demand)
 
@@ -391,8 +392,8 @@ def _has_expired(store: Store, letter: DeadLetter) -> bool:
 
 def _put_job_back(store: Store, job: Job, key: IdempotencyKey | None) -> None:
     if store.dump is not None:
-        # A snapshot in progress is of a state without this job, whose old id it would take as its
-        # own.
+        # A snapshot in progress is of a state without this job, but would include it because its id
+        # is old.
         store.dump.leave_out(job.id)
     # Sizes and snapshots test for the default policy by identity.
     job.retry = store.share_policy(job.retry) if job.retry != DEFAULT_POLICY else DEFAULT_POLICY

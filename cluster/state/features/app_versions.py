@@ -32,7 +32,7 @@ def record_version(store: Store, operation: RecordVersion) -> ChangeStatus:
     version = operation.version
     app = app_of(operation.version)
     rank = -1 if operation.make_latest else known.rank(version)
-    # Such an old version keeps only its place in the order.
+    # A version beyond `MAX_RECORDED_VERSIONS` keeps only its place in the order.
     if not is_version(version) or rank >= MAX_RECORDED_VERSIONS:
         return ChangeStatus.INVALID
 

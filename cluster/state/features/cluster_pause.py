@@ -21,8 +21,8 @@ def set_cluster_paused(store: Store, operation: SetClusterPaused) -> ChangeStatu
     """Pause or resume the cluster. A repeated pause keeps the time of the first."""
     if operation.paused == bool(store.cluster_paused_ms):
         return ChangeStatus.UNCHANGED
-    # This is a resume, and it needs the pause's start. Below `STILL_PAUSE`, clean-ups lose the
-    # time.
+    # A resume gives clean-ups their time back (from `STILL_PAUSE` on). That needs the pause's
+    # start, which is cleared below.
     if store.is_still():
         _postpone_cleanups(store)
     store.cluster_paused_ms = max(store.log_time_ms, 1) if operation.paused else 0

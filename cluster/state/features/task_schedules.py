@@ -42,8 +42,7 @@ def _follow(store: Store, item: Redefinition) -> ChangeStatus:
         return ChangeStatus.UNKNOWN
     if options is None or not _is_valid(item, options):
         return ChangeStatus.INVALID
-    # A lease or a held key counts against its queue, and a pinned run's workers may lack the new
-    # one. The leader tries again later.
+    # The leader tries again later.
     if job.version != item.version or must_wait(job, item.queue, item.partition_key, options):
         return ChangeStatus.OTHER_VERSION
     if changes_place(job, item.queue, item.partition_key, options):

@@ -63,7 +63,7 @@ class AuditLog:
     """The stored entries, and the summaries of those that were dropped."""
 
     def __init__(self) -> None:
-        # Each audited operation brings the leader's settings, so these never apply to an entry.
+        # These zeros are placeholders: each audited operation brings the leader's settings.
         self.retention = AuditRetention(0, 0)
         self.size = 0
         """The bytes of entries and summaries."""

@@ -200,7 +200,7 @@ class DurableIndex:
         """Undo `add_pinned`, before the execution ends or changes its version or its queue."""
         by_queue = self.pinned.get(execution.version)
         queue = execution.job.queue
-        # Callers do not know whether it is listed: a dead letter keeps its version, but is not.
+        # It may not be listed: a dead letter keeps its version, but has left this index.
         if by_queue is not None and execution in by_queue.get(queue, ()):
             del by_queue[queue][execution]
             if not by_queue[queue]:

@@ -101,8 +101,8 @@ class KeyHolders:
     def rivals(self, queue: str, key: str, right: KeyRight) -> list[_Identity]:
         """Return the holders that count against an execution with this right."""
         holders = self._by_key.get((queue, key))
-        # It has a place already. If holders counted against each other, a lowered limit would stop
-        # all.
+        # A holder (`OWN`) has a place already. If holders counted against each other, a lowered
+        # limit would stop them all.
         if holders is None or right == OWN:
             return []
         # A lender that is leased or has ended holds nothing, so its borrowers count like any

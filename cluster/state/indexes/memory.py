@@ -63,7 +63,7 @@ class MemoryAccount:
         self.limit = budget.max_bytes or MAX_SETTING
         self.new_work_limit = self.limit * NEW_WORK_PCT // 100
         self.pressure_limit = self.limit * RETENTION_PCT // 100
-        # A directory has a smaller one, so that only a backlog makes its node large.
+        # A directory has a smaller budget for retention, so that only a backlog makes it large.
         self.retention_budget = budget.retention_bytes or self.limit
         self.retention_limit = self.retention_budget * RETENTION_PCT // 100
         self.share_pct = budget.queue_share_pct

@@ -266,7 +266,7 @@ class NamedLimits:
     @property
     def counted_bytes(self) -> int:
         """What counts against the budget, which may have shrunk since the keys were stored."""
-        # Below that feature level, all nodes must count as the older releases do.
+        # Until the feature level bounds the keys, all nodes must count as the older releases do.
         if not self.is_bounded:
             return self.size
         share = self._memory.limit // _POOL_PART + self._memory.limit // _RESERVE_PART

@@ -214,7 +214,8 @@ class TaskDeclarations:
 
     def _index_sensitive(self, name: str) -> None:
         by_queue = {queue: task.sensitive for queue, task in self.named(name).items()}
-        # Queues without any are listed too: in an unlisted one, the names of all queues count.
+        # Queues without sensitive arguments are listed too, because an unlisted queue gets the
+        # names of all queues.
         if any(by_queue.values()):
             self.sensitive[name] = by_queue
         else:
@@ -260,7 +261,6 @@ class Declarations:
 
     def of_module(self, module: str) -> list[Declaration]:
         """Return a module's declarations, sorted by name."""
-        # A set has no fixed order.
         return [self._by_name[name] for name in sorted(self._by_module.get(module, ()))]
 
     def put(self, declaration: Declaration) -> None:

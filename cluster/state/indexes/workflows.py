@@ -121,8 +121,8 @@ class Workflows:
 
     def ended_like(self, workflow: Workflow) -> EndedWorkflows:
         """Return the retention list to which an ended workflow belongs."""
-        # A cancelled workflow with a dead step counts too: that letter can only be retried through
-        # it.
+        # A cancelled workflow with a dead step is kept like a failed one, because that step can be
+        # retried only through its workflow.
         failed = workflow.state is WorkflowState.FAILED or workflow.counts[DEAD] > 0
         return self.failed if failed else self.finished
 

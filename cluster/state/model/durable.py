@@ -103,7 +103,7 @@ class ExecutionTable:
         """It holds the overdraft (see `apply.durable.overdraft`)."""
         self.debt = 0
         """The bytes that it has stored beyond the limit of its queue."""
-        # An API key's access to a relative is checked by these, once that job is gone.
+        # These decide whether an API key may access a relative.
         self.queues: dict[int, tuple[str, ...]] = {}
         """The queues of the parent and the children, by job id, since those may leave memory.
 

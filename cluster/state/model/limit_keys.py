@@ -67,8 +67,7 @@ class KeyState:
         meter = self.meter
         if meter is None:
             return True
-        # Each use of a packed key decodes and encodes all its slots, so a long window is not
-        # packed.
+        # Each use of a packed key decodes and encodes all its slots, so their number is limited.
         return meter.rate.per_ms > _SHORT_PERIOD_MS and self.slots <= _MAX_PACKED_SLOTS
 
     def record(self, limit: str, key: str) -> KeyRecord:

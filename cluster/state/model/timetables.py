@@ -131,7 +131,7 @@ def was_ahead(ended: Execution, waiting: Execution) -> bool:
 
 
 def record_outcome(recurrence: Recurrence, outcome: OccurrenceOutcome, merge: bool = True) -> None:
-    """Append an outcome or merge it into the last one; keep at most `limits.HISTORY_KEPT`."""
+    """Append an outcome or merge it into the last one; keep at most `bounds.HISTORY_KEPT`."""
     history = recurrence.history
     if not history:
         # An empty list is shared by all schedules, so it must be replaced and not changed.

@@ -117,8 +117,8 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     A time that matches two rules counts once. `start_ms` and `until_ms` are inclusive bounds, and
     `max_runs` limits the occurrences created; 0 means no bound. Each occurrence is due a constant
-    fraction of `jitter_ms` after its nominal time (see `jitter`). The state machine reads only
-    `jitter_ms`, `overlap`, `pause_on_failure` and `after_end`; the leader's planner reads the rest.
+    fraction of `jitter_ms` after its nominal time (see `jitter`). The leader's planner computes the
+    times to run; the state machine does not.
     """
 
     rules: tuple[Every | Cron | At | Interval | BegunInterval, ...]

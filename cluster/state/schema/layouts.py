@@ -45,8 +45,8 @@ class NamedFields:
         fields = list(self._read(source))
         for place, value in zip(self._places, computed, strict=True):
             fields.insert(place, value)
-        # A new field must not change the bytes of a state that does not use it, because nodes of
-        # different releases compare their digests.
+        # A new field must not change the bytes of a state that does not use it, so that nodes of
+        # different releases report the same digest.
         for default in self._defaults:
             if fields[-1] != default:
                 break

@@ -131,7 +131,7 @@ class CancelJobs(AdminOperation, frozen=True, tag=2):
 
     def required_level(self) -> int:
         """Return the level of the options that are set."""
-        # Here and below, the options are tested from the highest level down, so the first decides.
+        # The options are tested from the highest level down, so the first decides.
         if self.spared_job or self.whole_name:
             return feature_levels.ROUNDS
         if self.spared_ms is not None:
@@ -143,7 +143,7 @@ class Claim(Operation, frozen=True, tag=3):
     """Lease executions, given as (job, nominal_ms), to a worker. Result: one token each.
 
     The token is 0 if the lease was refused: the execution is not scheduled, is not due within
-    `limits.MAX_LOOKAHEAD_MS`, has expired, requires a tag that is not `offered`, or is blocked by
+    `bounds.MAX_LOOKAHEAD_MS`, has expired, requires a tag that is not `offered`, or is blocked by
     its queue's settings or the cluster's pause. `request_id` deduplicates retries. `reserve`
     (level 2) grants reserved leases, which the worker may buffer; see `leases`. Unless `tasks`
     (level 4) is None, a job that has another task is refused too.

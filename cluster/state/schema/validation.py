@@ -122,7 +122,6 @@ def _is_valid_debounce(debounce: Debounce, options: Options) -> bool:
 
 def is_valid_key_rule(rule: KeyRule, max_window_ms: int) -> bool:
     """Check the settings of an idempotency key."""
-    # A key that is held until its job ends has no window.
     return 0 <= rule.window_ms <= max_window_ms and not (rule.window_ms and rule.until_ended)
 
 

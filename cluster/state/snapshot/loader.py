@@ -95,8 +95,7 @@ class SnapshotLoader(JobLoader):
                 refuse("a piece of a chunk is out of place")
             self._pieces.append(chunk[start:])
             return
-        # The last part has the chunk's real head, and the pieces hold the first of its records'
-        # bytes.
+        # The last part has the chunk's real head. The pieces hold the leading bytes of its records.
         if self._pieces:
             chunk = b"".join([chunk[:start], *self._pieces, chunk[start:]])
             self._pieces = []

@@ -13,8 +13,8 @@ from msgspec.msgpack import Decoder
 from timeball.cluster.state.hooks import Section
 from timeball.cluster.state.schema import feature_levels
 
-# The numbers are also the order in the stream, and a record may refer only to earlier ones. `END`
-# is the exception: it keeps the number that the first release gave it.
+# The numbers are also the order in the stream, except for `END`, and except that each recurring job
+# is followed by its executions.
 HEADER = 0
 QUEUES = 1
 CONFIGURED = 2

@@ -22,7 +22,6 @@ class TotalsRecord(_Tagged, frozen=True, tag=0):
     totals: list[int]
 
 
-# Graphs are stored once, before the workflows, because several subgraphs may share one.
 class GraphRecord(_Tagged, frozen=True, tag=1):
     """Begins a graph."""
 

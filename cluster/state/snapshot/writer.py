@@ -293,7 +293,7 @@ class SnapshotWriter(ChangeListener):
         job = execution.job
         self.keep_job(job)
         # An overdue job may resume and get another `finished_ms`. The retention list is written
-        # last, and the loader refuses a time there that differs from the record's.
+        # after the jobs, and the loader refuses a time there that differs from the record's.
         if execution.state in STOPPED and job.recurrence is None:
             self._stopped_ms.setdefault(job.id, execution.finished_ms)
         # A job counts as read before its executions are, and entries may be applied in between.

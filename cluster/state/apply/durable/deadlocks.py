@@ -58,7 +58,7 @@ def fail_existing_cycles(store: Store) -> None:
 
 def reorder_lines(store: Store) -> None:
     """Have the leader reconsider the lines whose order changes with `KEY_HOLDERS_FIRST`."""
-    # From that level, a run that holds its key goes first in its schedule's line.
+    # From `KEY_HOLDERS_FIRST` on, a run that holds its key goes first in its schedule's line.
     for job_id, _ in store.durable.keys.holders_in(set(store.queues)):
         job = store.jobs.get(job_id)
         if job is not None and job.recurrence is not None:

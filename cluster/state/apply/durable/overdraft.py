@@ -160,7 +160,7 @@ def may_hold(store: Store, execution: Execution, size: int, *, is_woken: bool = 
         if _leads_workflows(store, line[-1]):
             allowed += 1
         rivals = [root for root in roots if root.job.queue == line[-1].job.queue]
-        # From that level, the leader lets executions through when a queue stalls.
+        # From `LAST_RESORT` on, the leader lets executions through when a queue stalls.
         if store.level < LAST_RESORT:
             allowed += _places_for_senders(store, rivals, line[-1].job.options.task)
         if len(rivals) >= allowed:

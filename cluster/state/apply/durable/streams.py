@@ -144,8 +144,8 @@ def discard_unkept(store: Store, execution: Execution) -> int:
         return 0
 
     def is_of_lease(source: str) -> bool:
-        # The items of a child stay, because the child does not write them again for a new lease
-        # here.
+        # The items of a child stay, because the child does not write them again for its parent's
+        # next lease.
         call = table.checkpoints.get(source)
         return call is None or call.child is None or store.level < feature_levels.SHARED_STREAMS
 

@@ -99,8 +99,8 @@ def _wait(store: Store, execution: Execution, item: Suspension) -> None:
     # It has started in time, so it no longer expires.
     table.has_suspended = True
     if not item.unstarted:
-        # Rate limits do not count the lease after a wait. That after a snooze or a restart is a
-        # start.
+        # Rate limits do not count the lease after a wait, but do count the one after a snooze or a
+        # restart.
         table.continues = bool(item.waiting_for) and store.level >= feature_levels.FREE_RESUMPTIONS
     if table.streams is not None:
         _keep_items(store, execution, table.streams, item)

@@ -48,7 +48,7 @@ def succeed_with_follow_ups(
     execution = store.execution(success.job, success.nominal_ms)
     assert execution is not None
     of_result = leases.result_verdict(store, execution, success.result)
-    # This does not complete it: it releases the lease until there is room, and creates nothing.
+    # Without room, `succeed_one` only releases the lease, so no follow-up is created.
     if of_result is ItemResult.NO_ROOM:
         return leases.succeed_one(store, success)
     step = store.workflows.steps_by_job.get(success.job)

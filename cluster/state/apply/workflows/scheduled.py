@@ -176,7 +176,7 @@ def retry_workflow(store: Store, operation: operations.RetryWorkflow) -> Workflo
     if workflow is None:
         return WorkflowResult(ChangeStatus.UNKNOWN)
     retriable = workflow.state in (WorkflowState.FAILED, WorkflowState.CANCELLED)
-    # A retry starts steps at once, without waiting in its schedule's line.
+    # A retry starts steps at once, without waiting in its schedule's line, so it must be refused.
     if retriable and _would_overlap(store, workflow):
         return WorkflowResult(ChangeStatus.BEGUN, workflow.id, OVERLAP)
     result = lifecycle.retry_workflow(store, operation)
