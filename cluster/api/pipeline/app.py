@@ -445,7 +445,10 @@ class RequestTask(PendingResponse, Watcher):
     def _repeat(self) -> None:
         """Handle a read again, now that it fits. It has already waited as long as it prefers."""
         request = self.request
-        request.headers = {name: text for name, text in request.headers.items() if name != "prefer"}
+        prefer = request.headers.get("prefer")
+        if prefer is not None:
+            # The first `wait` counts. The other preferences, such as masking, still hold.
+            request.headers = {**request.headers, "prefer": f"wait=0, {prefer}"}
         self._wanted_bytes = 0
         self._checked = False  # the key may have been revoked meanwhile
         self._forwarded = False

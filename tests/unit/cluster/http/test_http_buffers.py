@@ -7,7 +7,11 @@ import msgspec
 from support.fixtures import make_services
 from support.raft_harness import virtual
 from timeball.cluster.api.calls.call import DECODED_BODY_BYTES, BoundHandler
-from timeball.cluster.api.encoding.handler_results import HandlerResult
+from timeball.cluster.api.encoding.handler_results import (
+    HandlerResult,
+    preferred_wait_s,
+    prefers_masking,
+)
 from timeball.cluster.api.pipeline.app import ApiApplication, GroupAccess
 from timeball.cluster.api.pipeline.forwarder import Forwarder
 from timeball.cluster.api.pipeline.router import Route
@@ -72,6 +76,7 @@ class Site:
 
     def __init__(self, **options):
         self.claims = self.released = 0
+        self.preferences = []
         self.requests, self.responses = BufferPool(5 * MB), BufferPool(5 * MB)
         routes = [
             Route(method="GET", pattern="/page", handler=self._page),
@@ -90,6 +95,8 @@ class Site:
         )
 
     async def _page(self, request):
+        if prefer := request.headers.get("prefer"):
+            self.preferences.append((preferred_wait_s(prefer), prefers_masking(request)))
         return HandlerResult("x" * int(request.query or MB))
 
     async def _claim(self, _request):
@@ -118,6 +125,18 @@ async def test_large_reads_wait_for_slow_readers_to_be_dropped_and_small_ones_do
     await asyncio.sleep(2 * STALL_S)
     assert msgspec.json.decode(normal.received.partition(b"\r\n\r\n")[2]) == "x" * MB
     assert 27 <= sum(one.aborted for one in slow) == site.responses.dropped < 30
+    await site.stop()
+
+
+@virtual
+async def test_repeated_read_does_not_wait_again_but_is_still_masked():
+    site = Site()
+    for _ in range(3):
+        Client(site.server, PAGE, slow=True)
+    reader = Client(site.server, b"GET /page HTTP/1.1\r\nPrefer: wait=5, sensitive=masked\r\n\r\n")
+    await asyncio.sleep(2 * STALL_S)
+    assert reader.status == 200
+    assert site.preferences == [(5, True), (0, True)]
     await site.stop()
 
 
