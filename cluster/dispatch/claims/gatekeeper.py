@@ -9,6 +9,9 @@ lapses, because the worker may be busy or gone. For one lane of a queue at a tim
 long after each lapse. A lane that has been sent back and forth between gates also gets reservations
 from the more specific ones while it waits.
 
+A lane reserves only for its head, so when many shares come free at once, lanes of a lower priority
+reserve the rest. Each further job of the first lane then *displaces* one of them.
+
 A concurrency key makes no reservations, and neither does a limit's memory: see `wake_lines`.
 
 After priority, partition keys take turns, or else the lanes' most specific keys. So one customer's
@@ -239,16 +242,16 @@ class Gatekeeper:
         for place, gate in enumerate(lane.gates):
             if not gate.reserved:
                 continue
-            if lane in gate.reserved:
-                if gate.reserved[lane] != lane.turn_at(gate) and gate.has_earlier(lane):
+            turn = gate.reserved_turn(lane)
+            if turn is not None:
+                if turn != lane.turn_at(gate) and gate.has_earlier(lane):
                     self._withdraw_reservation(lane)
                 continue
-            while gate.reserved and self.table.obstacle(lane, gate, head.uses[place], now_ms):
-                latest = next(reversed(gate.reserved))
-                is_offered = latest.queue is not None and latest.is_offered
-                if not is_offered or latest.rank(gate) < lane.rank(gate):
+            while self.table.obstacle(lane, gate, head.uses[place], now_ms):
+                last = gate.last_reserved()
+                if last is None or last.rank(gate) < lane.rank(gate):
                     break
-                self._withdraw_reservation(latest)
+                self._withdraw_reservation(last)
 
     def follower(self, lane: Lane, now_ms: int) -> LaneEntry | None:
         """Return the next head of a lane if it fits into the batch of the previous one.
@@ -427,6 +430,9 @@ class Gatekeeper:
         lane = gate.first()
         if lane is None:
             return False
+        # Without a worker a lane keeps no share, so it could go back and forth between two gates.
+        if lane.is_expected or lane.moves < _MOVES_BEFORE_RESERVATIONS:
+            self._displace(lane, gate, now_ms)
         obstacle = self.table.obstacle(lane, gate, lane.use_of(gate), now_ms)
         if obstacle is not None and obstacle.reason != named_limits.COST_TOO_HIGH:
             if obstacle.until_ms:
@@ -472,6 +478,8 @@ class Gatekeeper:
         if lane.queue is None or (left is not None and lane.is_expected):
             self._reserve(lane, lane.gates, lane.head.uses, now_ms)
             for _ in range(lane.batch_count - 1 if lane.reserved_shares else 0):
+                for gate in lane.gates:
+                    self._displace(lane, gate, now_ms)
                 if not self.table.fits(lane, lane.head, now_ms):
                     break
                 lane.reserved_shares += reserve(lane.gates, lane.head.uses)
@@ -604,14 +612,28 @@ class Gatekeeper:
     ) -> None:
         if gates:
             lane.reserved_shares = reserve(gates, uses)
-            for gate in gates:
-                gate.reserved = gate.reserved or {}
-                gate.reserved[lane] = lane.turn_at(gate)
+            # Only these yield to other lanes. The `ACQUIRE` of a ticket may be in flight already.
+            if lane.is_offered and lane.queue is not None:
+                for gate in gates:
+                    gate.note_reserved(lane)
             lasts_ms = RESERVATION_MS
             if lane.queue is not None and lane.queue.first_reserved is None:
                 lane.queue.first_reserved = lane
                 lasts_ms <<= min(lane.lapses, _MAX_DOUBLINGS)
             lane.lapse = self.timers.insert(now_ms + lasts_ms, lane)
+
+    def _displace(self, lane: Lane, gate: Gate, now_ms: int) -> None:
+        """Withdraw the reservations of lower priorities until a lane's head fits a gate.
+
+        Their lanes stay offered, and keep their turns.
+        """
+        while True:
+            last = gate.last_reserved()
+            if last is None or last.precedence <= lane.precedence:
+                return
+            if self.table.obstacle(lane, gate, lane.use_of(gate), now_ms) is None:
+                return
+            self._withdraw_reservation(last)
 
     def _withdraw_reservation(self, lane: Lane) -> None:
         if lane.lapse is not None:
@@ -622,8 +644,7 @@ class Gatekeeper:
             lane.reserved_shares = []
             lane.lapse = None
             for gate, _ in shares:
-                if gate.reserved:
-                    gate.reserved.pop(lane, None)
+                gate.forget_reserved(lane)
             self._free(shares)
 
     def _free(self, shares: list[tuple[Gate, int]]) -> None:

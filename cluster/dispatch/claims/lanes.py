@@ -13,6 +13,7 @@ long enough, it waits at a gate of its own. The claim that takes its head gets t
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from heapq import heapify, heappop, heappush, heapreplace
 from typing import Final, TypeAlias
 
@@ -27,6 +28,8 @@ Needs: TypeAlias = tuple[tuple[str, ...], str]
 """The tags that a claim must offer, and the task that it must have."""
 Order: TypeAlias = tuple[int, int, int]
 """The negated priority, the due time and the sequence number. Lower goes first."""
+Precedence: TypeAlias = tuple[int, int]
+"""The urgency and the negated priority. Lower goes first, and equal ones take turns."""
 Rank: TypeAlias = tuple[int, int, TurnPosition, int, int]
 """The order of a lane in a `LaneLine`; see `Lane.rank`."""
 _STALE_ALLOWED: Final = 64
@@ -77,8 +80,11 @@ class Gate:
         """How many lanes pass it."""
         self.places = self.cost = 0
         """What is reserved for lanes, or bound to claims in flight."""
-        self.reserved: dict[Lane, TurnPosition] | None = None
-        """The lanes with a reservation here, the latest last, each with its turn here then."""
+        self.reserved: dict[Precedence, OrderedDict[Lane, TurnPosition]] | None = None
+        """The lanes of queues that are offered with a reservation here, each with its turn then.
+
+        The latest of each precedence is last, and no precedence is without a lane.
+        """
         self.line: LaneLine | None = None
         """The lanes that wait their turn; None if there are none."""
         self.aside: dict[Lane, None] | None = None
@@ -97,6 +103,29 @@ class Gate:
         """Return whether a lane that waits here goes before this one."""
         first = self.first()
         return first is not None and first.rank(self) < lane.rank(self)
+
+    def note_reserved(self, lane: Lane) -> None:
+        """Add a lane to `reserved`. Its head must not change until `forget_reserved`."""
+        self.reserved = self.reserved or {}
+        self.reserved.setdefault(lane.precedence, OrderedDict())[lane] = lane.turn_at(self)
+
+    def forget_reserved(self, lane: Lane) -> None:
+        """Remove a lane from `reserved`, if it is there."""
+        if self.reserved and lane in self.reserved.get(lane.precedence, ()):
+            del self.reserved[lane.precedence][lane]
+            if not self.reserved[lane.precedence]:
+                del self.reserved[lane.precedence]
+
+    def reserved_turn(self, lane: Lane) -> TurnPosition | None:
+        """Return the turn that `reserved` has for a lane, if any."""
+        lanes = self.reserved.get(lane.precedence) if self.reserved else None
+        return None if lanes is None else lanes.get(lane)
+
+    def last_reserved(self) -> Lane | None:
+        """Return the lane that yields its reservation first: the latest of the lowest priority."""
+        if not self.reserved:
+            return None
+        return next(reversed(self.reserved[max(self.reserved)]))
 
     def enter(self, lane: Lane) -> None:
         """Put a lane in line that has just begun to wait here."""
@@ -357,6 +386,12 @@ class Lane:
     def is_expected(self) -> bool:
         """Whether a worker will probably take its head as soon as that is offered."""
         return self.queue is None or self.needs in self.queue.claimed
+
+    @property
+    def precedence(self) -> Precedence:
+        """The part of its `rank` that goes before turns."""
+        assert self.head is not None
+        return 0 if self.is_urgent else 1, self.head.order[0]
 
     def rank(self, gate: Gate) -> Rank:
         """Return its place at a gate: by urgency, priority, turn and due time."""

@@ -289,6 +289,7 @@ class World:
         offered=(),
         worker="w",
         tasks=None,
+        batches=False,
     ):
         """Start a claim and return its task."""
         request = ClaimRequest(
@@ -300,6 +301,7 @@ class World:
             lease_ms=lease_ms,
             offered=frozenset(offered),
             tasks=None if tasks is None else frozenset(tasks),
+            batches=batches,
         )
         task = asyncio.get_running_loop().create_task(self._claimed(request))
         self._tasks.add(task)

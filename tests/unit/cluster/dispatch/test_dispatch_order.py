@@ -140,6 +140,56 @@ async def test_priority_goes_before_turns(world):
     assert keys_of(await run(world, 30)) == ["flood"] * 30
 
 
+async def fill_and_free(world, places, waiting):
+    """Let jobs wait at a full limit, and then free all of its places in one entry."""
+    await declare(world, places=places)
+    # The job that is left over keeps a worker expected, without which no lane gets a reservation.
+    await world.create(*[job(priority=0, limits=API)] * (places + 1))
+    running = await world.claim(n=places)
+    await world.create(*waiting)
+    await world.write(op.Succeed([op.Success(*lease.name()) for lease in running]))
+
+
+@pytest.mark.parametrize("size", [1, 20])
+async def test_places_that_open_at_once_go_by_priority_and_then_in_turns(world, size):
+    ordinary = [job(key, limits=API) for key in CUSTOMERS]
+    urgent = [job(key, 9, limits=API) for key in "abcababaa"]
+    await fill_and_free(world, 20, [*ordinary, *[job("d", 7, limits=API)] * 4, *urgent])
+    leases = [lease for _ in range(30) for lease in await world.claim(n=size)]
+    started = keys_of(lease.execution.job for lease in leases)
+    assert started == [*"abcababaadddd", *CUSTOMERS[:7]]
+    await world.write(op.Succeed([op.Success(*lease.name()) for lease in leases]))
+    assert keys_of(await run(world, 33, slots=size)) == CUSTOMERS[7:]
+    assert world.seen.refused == 0
+
+
+@pytest.mark.parametrize("task", ["", "other"])
+async def test_urgent_jobs_get_the_places_that_were_reserved_before_they_came(world, task):
+    await fill_and_free(world, 5, [job(key, limits=API) for key in CUSTOMERS])
+    await world.create(*[job(key, 9, task=task, limits=API) for key in "aba"])
+    assert keys_of(await run(world, 6, slots=4)) == [*"aba", *CUSTOMERS[:3]]
+
+
+async def test_urgent_batches_are_whole_at_a_limit_that_others_wait_for(world):
+    urgent = job("", 9, batch=Batch(5), limits=API)
+    await fill_and_free(world, 20, [*[job(key, limits=API) for key in CUSTOMERS], *[urgent] * 15])
+    for _ in range(3):
+        leases = await world.claim(n=1, batches=True)
+        assert [lease.execution.job.priority for lease in leases] == [9] * 5
+
+
+async def test_urgent_job_without_a_worker_leaves_two_busy_limits_to_the_others(world):
+    uses = (LimitUse("a"), LimitUse("b"))
+    for use in uses:
+        await declare(world, places=1, name=use.limit)
+        await world.create(*[job(use.limit + key, limits=(use,)) for key in CUSTOMERS])
+    running = await world.claim(n=99)
+    await world.write(op.Succeed([op.Success(*lease.name()) for lease in running]))
+    await world.create(job("urgent", 9, requires=("gpu",), limits=uses))
+    assert world.dispatcher._scheduler.ready.unblocked_depth("q") <= 5
+    assert len(await world.claim(n=99)) == 2
+
+
 async def test_costly_job_gets_its_turn_among_the_cheap_ones_of_many_customers(world):
     await declare(world, rate=RateLimit(10, 1_000, 10))
     await world.create(*[job(key, limits=API) for key in CUSTOMERS] * 5)
@@ -380,6 +430,37 @@ async def test_keys_take_the_models_turns_at_limits(world, seed):
             expected = list(filter(None, [model.take() for _ in range(count)]))
             assert [of_key(due) for due in taken] == expected
             held += leases
+
+
+@pytest.mark.parametrize("seed", range(20))
+async def test_no_job_passes_a_higher_priority_at_a_limit(world, seed):
+    rng = Random(seed)
+    places = rng.choice([1, 3, 20])
+    await declare(world, places=places)
+    await declare(world, places=1_000, name="tenant")
+    own = rng.choice([0, 1])
+    traffic = RandomTraffic(
+        world, rng, lambda key: API + (LimitUse("tenant", key),) * own, [0, 5, 5, 5, 7, 9]
+    )
+    held = []
+    for _ in range(150):
+        action = rng.random()
+        if action < 0.3:
+            await traffic.create()
+        elif action < 0.35 and traffic.due:
+            await traffic.cancel()
+        elif action < 0.4:
+            await world.pass_ms(rng.choice([1, 1_100]))
+        elif action < 0.55 and held:
+            ended = held[: rng.choice([1, places])]
+            del held[: len(ended)]
+            await world.write(op.Succeed([op.Success(*lease.name()) for lease in ended]))
+        else:
+            priorities = sorted([due.priority for due in traffic.due.values()], reverse=True)
+            size, leases, taken = await traffic.claim(*CLAIMS[0])
+            assert [due.priority for due in taken] == priorities[: min(size, places - len(held))]
+            held += leases
+    assert world.seen.refused == 0
 
 
 def of_key(due):
