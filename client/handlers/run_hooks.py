@@ -133,8 +133,8 @@ def run_plain(hooks: Hooks, handler: Handler, context: ExecutionContext) -> obje
         return handler(context)
     run = TaskRun(hooks.task, context)
     pid = os.getpid()
-    # This judges the errors of the first hooks. The task's policy replaces it at the function's
-    # start.
+    # This decides which errors of the hooks are retried, until the function starts and the task's
+    # policy replaces it.
     context.retry_on = hooks.retry_on
     try:
         for hook in hooks.of_run.get("before_run", ()):

@@ -74,8 +74,8 @@ def is_unavailable(error: BaseException) -> bool:
 
 def is_turned_away(error: BaseException) -> bool:
     """Like `is_unavailable`, without the errors that the content of a request often causes."""
-    # The search for a batch's bad items may give up early only after these. After a timeout or a
-    # 500 it halves the batch to the end, so that good items do not die.
+    # After a timeout or a 500, a batch whose jobs have only one attempt is halved to the end, so
+    # that good items do not die. Only after these errors may that search give up early.
     return _comes_from(error, (401, 502, 503), (ConnectionError, gaierror))
 
 

@@ -28,7 +28,7 @@ MAX_ATTEMPT_OUTPUT = 8_192
 MAX_DELAY_MS = 100 * 366 * 86_400_000
 MAX_INSTANT_MS = 253_402_300_799_999
 """The end of the year 9999: the latest time that `at` and `after` can name."""
-# Many JSON parsers read numbers as doubles, which are exact only up to this. It bounds `Token` too.
+# Many JSON parsers read numbers as doubles, which hold integers exactly only up to this.
 MAX_INDEX = 2**53 - 1
 """The highest log index that a read can request."""
 

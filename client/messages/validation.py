@@ -186,8 +186,8 @@ def _encodes(value: Any, encode: Callable[[Any], bytes]) -> bool:
 
 
 def _refuse_constant(name: str) -> None:
-    # The standard parser accepts NaN and Infinity. `explain_json` takes a ValueError for another
-    # fault.
+    # The standard parser accepts NaN and Infinity. This is no ValueError, which `explain_json`
+    # would report as another fault.
     raise ArithmeticError(name)
 
 

@@ -25,7 +25,7 @@ BATCH = 200
 LEASE_MS = 3_000
 LAST_RELAYED = "SELECT holder, seen_ms FROM timeball_outbox_relay"
 _INLINE_BYTES = 70_000
-"""A larger body, which is a workflow's, is read alone."""
+"""A larger body is read alone."""
 
 State = Literal["pending", "refused", "sent", "done", "ended"]
 Statement = tuple[str, Sequence[Any]]

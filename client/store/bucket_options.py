@@ -169,8 +169,7 @@ class BucketOptions:
     def open(self, retries: int = 0, **timeouts: timedelta) -> Any:
         """Return a store of obstore with these timeouts, unless the URL has others."""
         try:
-            # By default obstore repeats nothing,
-            # because `access` does that within the caller's deadline.
+            # `retries` defaults to 0, because `access` repeats a call within the caller's deadline.
             return self._open(self._config, timeouts | self._client, retries)
         except ValueError as error:
             # obstore's error may not name the option, so each is tried alone.

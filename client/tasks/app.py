@@ -452,7 +452,7 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
             raise TypeError(f"expected a function, got {function!r}; write @app.task(name=...)")
         note_definer(getattr(inspect.unwrap(function), "__globals__", {}))
         defaults = dict(self._defaults)
-        # An app has both kinds of function. Only async ones run in the loop, and only there.
+        # The default "loop" suits only async functions, and any other default only plain ones.
         if (defaults.get("run_in") == "loop") != is_async(function):
             defaults.pop("run_in", None)
         options = _without_none({**defaults, **given})

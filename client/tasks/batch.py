@@ -271,7 +271,8 @@ class _JobHooks:
         self.runs = {job: TaskRun(task, job) for job in jobs} if self._hooks.of_run else {}
 
     async def before(self, job: ExecutionContext) -> None:
-        # If a hook raises, this stays set: the task's `retry_on` is only for its function's errors.
+        # If a hook raises, this stays set. The task's `retry_on` applies to hooks only if it is
+        # strict.
         job.retry_on = self._hooks.retry_on
         for hook in self._hooks.of_run.get("before_run", ()):
             await self._call(hook, self.runs[job])

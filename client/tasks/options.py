@@ -259,7 +259,6 @@ def check_debounce(debounce: object, signature: inspect.Signature, task: str) ->
     if debounce.delay_ms is None:
         raise TypeError(f"task {task!r}: Debounce needs delay=timedelta(...)")
     parameters = signature.parameters
-    # With `**kwargs`, any name may be an argument.
     if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
         return
     for path in debounce.paths:

@@ -166,8 +166,8 @@ class _Argument:
         """Restore what the parents returned, and encode it as a submit would."""
         values: list[Any] = []
         for position, (count, task, key) in enumerate(runs, 1):
-            # The number of steps that a parent adds is unknown at the submit,
-            # so the last run takes the rest.
+            # The number of steps that a parent adds is unknown at the submit, so the last entry of
+            # `runs` takes the rest.
             end = None if position == len(runs) else len(values) + count
             if parents := self._parents[len(values) : end]:
                 kind = self._returned_by(task, key)

@@ -59,5 +59,5 @@ def return_large_blocks(min_bytes: int) -> None:
 
 def use_one_arena() -> None:
     """Keep each new thread from reserving 64 MiB of address space."""
-    # Reserved space counts against a limit such as `ulimit -v`. Only then does a node call this.
+    # Reserved space counts against a limit such as `ulimit -v`. A node calls this only under one.
     c_library.set_malloc_option(_M_ARENA_MAX, 1)

@@ -238,7 +238,7 @@ async def _choose_in_thread() -> str | None:
 
 def _chosen(alias: str | None, transactions: list[BaseDatabaseWrapper]) -> str | None:
     others = [each.alias for each in transactions if each.alias != alias]
-    # A project that has set the setting to [] has accepted the risk, and gets no warning.
+    # A project that sets the list of outboxes to [] has accepted the risk, and gets no warning.
     if others and (aliases() or not hasattr(settings, SETTING)):
         warn_of_mistake(_unprotected(others[0], alias))
     return alias

@@ -26,7 +26,7 @@ def start(
 
     `environment` gets the number that the child passes to `inherited`.
     """
-    # A supervisor starts its workers so. Ctrl-C then does not reach the subprocesses of tasks.
+    # A supervisor starts its workers with this, so Ctrl-C does not reach the subprocesses of tasks.
     command = [processes.python(), *arguments]
     ours, theirs = socket.socketpair()
     if sys.platform == "win32":

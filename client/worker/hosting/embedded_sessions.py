@@ -103,8 +103,9 @@ class Sessions:
             await asyncio.gather(*(each.task for each in self._sessions), return_exceptions=True)
         finally:
             notice.cancel()
-            # A thread reports these later with a client of its own, which cannot reach a test's
-            # cluster. A cancelled session has also left its buffered and unreported leases.
+            # Only a worker of a real cluster has `_children`. The thread that reports later could
+            # not reach a test's. A cancelled session has also left its buffered and unreported
+            # leases.
             if self._children is not None:
                 for session in self._sessions:
                     left = session.held() if session.task.cancelled() else session.running()

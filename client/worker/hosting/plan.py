@@ -101,7 +101,7 @@ class WorkerPlan:
         self._periodic = periodic_tasks(self.tasks, program.modules)
         # Only now, because an import may load `.env`.
         self.declares_schedules = _declares_schedules(settings.schedules)
-        # Only the arguments can contradict each other. The variable just turns the pruning off.
+        # This checks the argument only. If the variable turns schedules off, pruning is skipped.
         if settings.prune and settings.schedules is False:
             raise WorkerStartError("a worker that declares no schedules cannot prune them")
         self.slots = _slots_by_queue(settings.concurrency, {task.queue for task in self.tasks})

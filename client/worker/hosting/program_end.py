@@ -54,7 +54,6 @@ def forget(stop: Callable[[], None]) -> None:
     _workers.pop(stop, None)
 
 
-# The cache registers the callback only once, however many workers start.
 @functools.cache
 def _register() -> None:
     # Unlike `atexit`, this runs while jobs can still use thread pools.
