@@ -171,8 +171,9 @@ class StoppingHandlers:
 
     def _needs_notice(self, entry: _Interrupted) -> bool:
         timed_out = isinstance(entry.lease.context.loss, AttemptTimedOut)
-        # `holds_timeouts` is None until a heartbeat's response says whether the cluster can. It is
-        # False if the option is off or the cluster is too old, which then ends the lease itself.
+        # `holds_timeouts` is None until a heartbeat's response says whether workers may report
+        # timeouts. It is False if the option is off or the cluster is too old, which then ends the
+        # lease itself.
         return timed_out and not entry.noticed and self._keeper.holds_timeouts is not False
 
     def _notice(self, entry: _Interrupted) -> None:

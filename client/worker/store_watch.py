@@ -76,7 +76,7 @@ class StoreWatch:
 
     def take_problem(self) -> StoreProblem | None:
         """Return what fails, if anything, with the leases that have begun to wait."""
-        # The cuts below are the limits of the message, beyond which a node rejects the request.
+        # A node rejects a request whose fields are longer than the slices below.
         detail = next(iter(self._health.problems.copy().values()), "")
         waiting = tuple(self._waiting)[:MAX_BATCH]
         self._waiting = {}
@@ -215,7 +215,7 @@ class StoreWatch:
                 if await client._find_store() is not store:  # a test cluster has its own
                     return
                 sweep = await client._new_sweep(store)
-                # A note in the store lets one of all the workers do the pass of each interval.
+                # A note in the store ensures that only one worker does the pass of each interval.
                 if await sweep.begin_pass(interval_ms):
                     await client._sweep(sweep, search_ms)
                 if deleted := sweep.result.deleted:

@@ -39,7 +39,7 @@ class Upcoming:
         self._groups: list[tuple[Any, ...]] = []
         """A heap of a due time, a sequence number, that time's leases and their response. The
         thread that removes a group owns it."""
-        # It breaks ties in the heap, because lists of leases cannot be compared.
+        # This counter breaks ties in the heap, because lists of leases cannot be compared.
         self._order = count()
         self._fired_s = -math.inf
         self._timer: asyncio.TimerHandle | None = None

@@ -133,7 +133,7 @@ class Watchdog:
         if now_ms < self._check_at_ms:
             return False
         self._check_at_ms = now_ms + self._beat_ms // _CHECKS_PER_BEAT
-        # Descriptors are set aside in good times, for when a task has used up all the others.
+        # Descriptors are reserved in advance, in case a task uses up all the others.
         RESERVE.get().refill()
         return bool(self._keeper.unanswered())
 

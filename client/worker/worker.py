@@ -102,7 +102,7 @@ class Worker:
     """
 
     # Async tasks make their synchronous Django calls in the one thread that the program's own async
-    # code uses. Their transactions then never overlap, which SQLite would refuse.
+    # code uses. SQLite would refuse transactions that overlap in several threads.
     _shares_django_thread = True
 
     def __init__(
@@ -131,8 +131,8 @@ class Worker:
         ca_file: FilePath | None = None,
     ) -> None:
         owns_client = client is None
-        # Such a worker lends its client only to its tasks, since the rest of the program reaches
-        # the same cluster with its own.
+        # A worker with the program's address lends its client only to its tasks, since the rest of
+        # the program reaches the same cluster with its own.
         self._has_programs_address = owns_client and not (
             urls or api_key or api_key_file or ca_file
         )

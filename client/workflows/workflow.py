@@ -356,8 +356,8 @@ class Workflow(Generic[T_co]):
             handle: _Run = kind(
                 created.workflow_id, created.status, partial(self.result, client), client
             )
-            # Reading `status` warns of a mix-up with `state()`, unless a key can make it
-            # "duplicate". The dataclass is frozen, so this goes through `vars`.
+            # Reading `status` warns that it is not `state()`, unless a key can make it "duplicate".
+            # The dataclass is frozen, so this goes through `vars`.
             vars(handle)["status_may_differ"] = partial(bool, idempotency_key)
             return handle
 

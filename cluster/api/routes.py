@@ -150,7 +150,6 @@ def _request_rules(
     """Return an endpoint's query parameters, body decoder and audit rule, which nodes share."""
     query = frozenset(each.name for each in endpoint.all_parameters() if each.location == "query")
     body = endpoint.body
-    # An optional body that is absent decodes as the message with its defaults.
     decoder = (
         None if body is None else BodyDecoder(body, None if endpoint.body_required else body())
     )

@@ -36,7 +36,8 @@ REDACTED: Final = 15
 """Removes from the earlier row of an execution what it has of a child. `task` is the child's id."""
 CHANGES: Final = frozenset({REPLAYED, PURGED, REWOUND, ERASED, REDACTED})
 """The rows that change other rows, instead of being stored in blocks."""
-# It is later than any run, so the job's own row is its latest, and lists of runs end before it.
+# This time is later than any run, so the job's own row is its latest, and lists of runs end before
+# it.
 JOB_NOMINAL_MS: Final = 2**62
 
 TAG = "tag:"

@@ -278,8 +278,8 @@ class ArchiveService(Archive):
             return True
         with self._views.guard(ARCHIVE, self.feed.drop):
             if self.feed.is_full():
-                # Every node buffers the same rows, so no peer could replace those dropped for their
-                # rate. A failure is usually local, and a peer then fills the gap.
+                # Every node buffers the same rows, so no peer could replace rows that are dropped
+                # for coming too fast. A failure is usually local, and a peer then fills the gap.
                 if not self._is_down():
                     self._wake.set()
                     return False

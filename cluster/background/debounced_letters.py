@@ -55,7 +55,8 @@ class DebouncedLetters:
     def tried(self, letters: Sequence[Letter], retried: int) -> None:
         """Note that a step had the first letters of `oldest`, and how many of them it retried."""
         self._set_left(self._pages[-1][1] - len(letters))
-        # A step reports only a count. Those that it retried no longer match, so all are noted.
+        # A step does not say which letters it retried. Those no longer match, so noting all does no
+        # harm.
         if retried < len(letters):
             self._counted.update(one.execution.job.id for one in letters)
 

@@ -98,7 +98,7 @@ class Notifier:
         rules = self._rules(counted=False)
         found = await observer.observe(rules)
         for rule in rules:
-            # A rule that cannot be judged now is absent. No subjects would clear its alarm.
+            # A rule that cannot be judged now is skipped: an empty result would clear its alarm.
             if (subjects := found.get(rule.definition.name)) is not None:
                 await self._report(partial(decide_observed, found=subjects), rule)
 

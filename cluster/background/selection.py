@@ -95,7 +95,8 @@ class Selection:
             if not page.letters:
                 raise Unavailable(f"older dead letters are in the archive, but {history.detail}")
             next_after = page.letters[-1].position
-        # Tokens and ids share the log's numbering, so a letter that has died again is above it.
+        # Tokens and action ids both derive from log indexes, so a letter that has run since the
+        # action began has a higher token.
         found = [one for one in page.letters if one.execution.token < self._before]
         found = await self._matching(found)
         handled = await handled_among(call, [one.execution for one in found])

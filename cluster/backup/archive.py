@@ -34,7 +34,8 @@ async def archive_frames(archive: Archive, index: int) -> AsyncIterator[bytes]:
         # archive. With `for_backup`, the export fails if it no longer remembers such letters.
         piece = await archive.export(commands.Export(after, end_of(index), for_backup=True))
         assert isinstance(piece, Piece)
-        # A "lost" piece is accepted, unlike a gap: no node may have more of its range.
+        # A "lost" piece is accepted, unlike a gap, because the peers could not supply more of its
+        # range.
         if piece.source == "missing" or piece.through == after:
             raise ArchiveUnavailable("the archive has a gap")
         yield encode(piece)

@@ -150,7 +150,7 @@ def _read_secret(file: ConfigFile, path: Path) -> bytes:
     if file.secret is not None and file.secret_file is not None:
         raise ConfigError(path, "secret", "set either secret or secret_file, not both")
     if file.secret_file is None:
-        # No secret is valid for some clusters; `validate` decides that.
+        # Some clusters need no secret; `validate` decides that.
         return (file.secret or "").encode()
     source = path.parent / file.secret_file
     try:

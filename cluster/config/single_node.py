@@ -49,7 +49,7 @@ def single_node_settings(environ: Mapping[str, str] = os.environ) -> Settings:
         path=_SOURCE,
         has_file=False,
         name="timeball",
-        # No peer needs to know it, and no local process can then connect as one.
+        # The node has no peers, and a random secret keeps a local process from posing as one.
         secret=os.urandom(32),
         nodes=(node,),
         queues=None,

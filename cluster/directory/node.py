@@ -103,7 +103,7 @@ async def _run(
     with best_timers() as timers:
         node = _build(settings, path, disk, timers, archive=archive)
         group = node.group
-        # Nobody plans this node's upgrade, and an earlier release cannot read a raised level.
+        # This node upgrades unattended, and an earlier release cannot read a raised level.
         group.upgrader.before_raise = partial(back_up, group.services)
         try:
             await node.start()

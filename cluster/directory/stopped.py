@@ -130,7 +130,8 @@ def finish_replacement(data: Path) -> None:
     """
     staged = staged_path(data)
     if os.path.exists(staged) and not data.exists():
-        # Then someone else has removed the data, and a node may have run since the staging.
+        # If it was never moved, someone else has removed it, and a node may have run since the
+        # staging.
         if _was_never_moved(data):
             raise Misconfigured(
                 f"{data} is missing. An interrupted command has left {staged.name} beside it, "

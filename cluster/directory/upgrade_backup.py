@@ -45,7 +45,6 @@ async def _write(services: Services, *, with_archive: bool) -> None:
             async for part in parts:
                 file.append(part)
         file.sync()
-    # The previous backup stays until this one is complete and synced.
     disk.replace(_UNFINISHED, BACKUP)
     # `BACKUPS` may be new too. The path is relative, so this ends at the node's directory.
     for directory in BACKUP.parents:

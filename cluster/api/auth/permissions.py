@@ -30,7 +30,6 @@ ANY_KEY = Permission(get_args(ApiKeyRole))
 # A key for backups may download them and nothing else, not even the cluster's status.
 ANY_BUT_BACKUP = Permission(tuple(role for role in ANY_KEY.roles if role != "backup"))
 SUBMIT = Permission(("submit", "admin"))
-# `operate` lacks this and `SUBMIT`, so an operator can neither submit jobs nor claim them.
 WORK = Permission(("work", "admin"))
 # Workers and submitting programs both declare schedules and hold named limits.
 WORK_OR_SUBMIT = Permission(("submit", "work", "admin"))

@@ -129,7 +129,7 @@ class SignOn:
             raise _refused(f"has no name in its claim {sso.name_claim!r}: set auth.sso.name_claim")
         names = ["*", _lower_ascii(name)]
         hint = _OVERAGE if _has_overage(claims, sso.groups_claim) else ""
-        # Anyone can sign up with another person's address, and would get that person's grants.
+        # An unverified address may be another person's, and must not bring that person's grants.
         if claim := _unverified_claim(claims, sso.name_claim):
             if sso.name_claim.lower().endswith(("mail", "emailaddress")):
                 raise _refused(_UNVERIFIED.format(claim))

@@ -86,7 +86,7 @@ class Auditor:
         # Programs send messages and hold limits as routine work, which would flood the log.
         if rule.operators_only and not is_operator:
             return operation
-        # An older node would make another entry of these operations, and the states would diverge.
+        # An older node would record these operations differently, and the states would diverge.
         is_newer = rule.people_only or isinstance(operation, operations.SendRow)
         if is_newer and level < feature_levels.AUDITED_PEOPLE:
             return operation

@@ -198,8 +198,9 @@ class BoundHandler:
         )
         call = ApiCall(self._services, request, query, self._decoder, audit)
         begun = self._handler(call)
-        # Such a handler has already run and proposed. A coroutine has not begun, so it can still be
-        # made to wait below, and must be closed if that wait is cancelled.
+        # A handler that returns a `Deferred` has already run and proposed. A coroutine has not
+        # begun, so it can still be made to wait below, and must be closed if that wait is
+        # cancelled.
         if isinstance(begun, Deferred):
             return begun
         size = len(request.body)

@@ -89,7 +89,7 @@ def confirming_not_found(handler: Handler, replica: Replica) -> Handler:
         try:
             return await respond(handler, request)
         except NotFound:
-            # The first try was then current already.
+            # A strong read has seen the current state already.
             if "consistency=strong" in request.query.split("&"):
                 raise
         await replica.read(0, strong=True)

@@ -188,7 +188,8 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True, eq=False):
             operators_only=self.audit == "operators",
             # Workers send several requests for every job, and must not pay for an entry each.
             people_only=self.audit == "people" or self.permission is WORK,
-            # These entries are about keys, members and backups, which a reader must not learn of.
+            # These entries are about the whole cluster, such as its keys, members and backups,
+            # which a reader must not learn of.
             admins_only=self.permission in (ADMIN_CLUSTER, BACKUP),
             emits_event=self.is_admin_action or self.audit == "operators",
             has_body=self.body is not None,

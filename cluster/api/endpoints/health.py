@@ -27,7 +27,8 @@ _METRICS = "text/plain; version=0.0.4; charset=utf-8"
     ignores_query=True,
     replies={200: Reply(None, "The process is running.", media_type=_TEXT)},
 )
-# This checks nothing: a failure restarts the process, which would not bring back a quorum.
+# This checks nothing, because a failed probe makes a supervisor restart the process, which would
+# not bring back a quorum.
 async def get_health(_call: ApiCall) -> Response:
     return Response(200, b"ok\n", _UTF8_TEXT)
 

@@ -352,7 +352,7 @@ def _render(
             error = start_error(call, outcome, parsed)
         case TimeballError():
             error = outcome
-        # The relay reads such a row again, and sends it with a newer `seen_index`.
+        # The relay reads a stale row again, and sends it with a newer `seen_index`.
         case _:
             return messages.RowResult("stale")
     return messages.RowResult("refused", problem=error.problem())

@@ -120,8 +120,7 @@ async def explain_job(call: ApiCall) -> messages.JobExplained:
     try:
         archived, _ = await with_archived(call, job, before_ms, limit)
         status = history_status(call, from_ms=job.created_ms)
-        # The job keeps its own totals and latest records, so an archive that is off is worth no
-        # note.
+        # The job keeps its own totals and latest records, so an archive that is off needs no note.
         history = status if status.state in ("incomplete", "degraded") else None
     except ArchiveUnavailable as error:
         history = history_status(call, str(error))
@@ -192,8 +191,7 @@ def _preview_fires(
 ) -> list[messages.FireView]:
     count = min(count, timetable.max_runs or count)
     try:
-        # A first run from `immediately` or `after_end` is no time of the rules, which would miss
-        # it.
+        # The rules do not name a first run that comes from `immediately` or `after_end`.
         if timetable.after_end or first_ms == after_ms:
             fires = explain_from(timetable, first_ms, count)
         else:

@@ -141,7 +141,8 @@ def _cluster_id(services: Services) -> str:
 async def find_unused_values(call: ApiCall) -> messages.UnusedValues:
     services = call.services
     body: messages.StoredPrefixes = call.body()
-    # Workers search for their clean-up, but a barrier makes others' requests fail and repeat.
+    # Workers may search, but only an admin may raise a barrier: it makes other clients' requests
+    # fail and repeat.
     if call.query.choice("barrier", ("true", "false")) == "true":
         call.require(permissions.ADMIN_CLUSTER)
         used = await raise_barrier(services, body.prefixes)

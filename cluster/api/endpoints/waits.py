@@ -66,8 +66,8 @@ def _in_memory(call: ApiCall, execution_id: str) -> Execution | None:
         execution = call.services.state.execution(*decode_execution_id(execution_id))
     except ValueError:
         return None
-    # A hidden, unknown or malformed id is listed as ready alike, so nothing is revealed. The
-    # client's GET then finds it in the archive, or gets the error.
+    # Hidden, unknown and malformed ids are all listed as ready, so nothing is revealed. The
+    # client's GET then finds the execution in the archive, or gets the error.
     return execution if execution is not None and call.may_see(execution.job) else None
 
 

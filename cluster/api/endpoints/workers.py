@@ -270,8 +270,8 @@ async def describe_worker(call: ApiCall) -> messages.WorkerRegistered:
     state = call.services.state
     profiles = rosters.to_record(entries)
     writes: list[Operation] = [] if profiles is None else [profiles]
-    # The state remembers these for good, so that a submit can be warned of a queue that has never
-    # had a worker, but not of one whose workers have scaled to zero.
+    # The state remembers these queues for good. A submit then gets a warning if its queue has never
+    # had a worker, but not if the workers have scaled to zero.
     new = [served.queue for served in body.queues if served.queue not in state.served]
     if (
         new

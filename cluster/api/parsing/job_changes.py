@@ -37,7 +37,8 @@ def changed_fields(job: Job, new: operations.NewJob) -> list[str]:
 
 def require_same_keys(call: ApiCall, job: Job, new: operations.NewJob) -> None:
     """Raise Conflict if a definition has another queue, partition key or concurrency key."""
-    # The state refuses such a put too. This predicts it, for dry runs and before any is proposed.
+    # The state refuses such a put too. This check serves dry runs, and fails a request before any
+    # of its puts is proposed.
     wanted = (new.queue, new.partition_key, (new.options or NO_OPTIONS).concurrency_key)
     if wanted != (job.queue, job.partition_key, job.options.concurrency_key):
         raise change_error(Changed(ChangeStatus.FIXED), call.request, job)

@@ -24,8 +24,8 @@ def start_warning(former: Timetable, new: Timetable, now_ms: int) -> str:
     if start_ms in (0, former.start_ms) or start_ms > now_ms + CLOCK_ERROR_MS or new.after_end:
         return ""
     is_recent = start_ms >= now_ms - _RECENT_MS
-    # An interval in a time zone counts from its start, so an edit moves it. Any other keeps its
-    # anchor. A `start` of "now" may thus move the first by accident, and a past one not the second.
+    # An interval in a time zone counts from its start, so a `start` of "now" may move its runs by
+    # accident. Any other keeps its anchor, so a past `start` does not move them.
     if zone_of(rule):
         before = _next_time(former, now_ms)
         after = _next_time(new, now_ms)

@@ -322,8 +322,8 @@ def _child_id(checkpoint: Checkpoint) -> str:
 
 
 def _is_in_another_queue(parent: Execution | None, checkpoint: Checkpoint) -> bool:
-    # Readers of the parent may not see that queue, so its worker must keep the child's error out of
-    # its own.
+    # Readers of the parent may lack the child's queue, so the worker must not quote the child's
+    # error in the parent's.
     if checkpoint.awaited is not None and parent is not None:
         return checkpoint.awaited.queues[-1] != parent.job.queue
     if checkpoint.child is None or parent is None or parent.table is None:

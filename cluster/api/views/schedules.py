@@ -172,7 +172,8 @@ def render_fires(job: Job, now_ms: int, count: int = NEXT_FIRES) -> list[str]:
         skipped, next_ms = times_to_skip(recurrence, after_ms)
         if skipped:
             return _render_from(timetable, next_ms, coming) if next_ms and coming else []
-    # An edit or a pause has withdrawn the immediate run, whose time no rule may name.
+    # An edit or a pause has withdrawn the immediate run. It is still owed, and the rules may not
+    # name its time.
     if immediate_ms := owed_immediate_ms(job, recurrence):
         return _render_from(timetable, immediate_ms, coming)
     if coming and timetable.after_end and not recurrence.awaits_end:

@@ -191,7 +191,8 @@ def upcoming_fires(job: Job, recurrence: Recurrence, now_ms: int, count: int) ->
         fires = [explain_from(timetable, time_ms, 1, offset_ms)[0] for time_ms in skipped]
         fires = [fire._replace(excluded=True, why=["skipped on request"]) for fire in fires]
         return fires + (explain_from(timetable, next_ms, count, offset_ms) if next_ms else [])
-    # An edit or a pause has withdrawn the immediate run, whose time no rule may name.
+    # An edit or a pause has withdrawn the immediate run. It is still owed, and the rules may not
+    # name its time.
     if immediate_ms := owed_immediate_ms(job, recurrence):
         return explain_from(timetable, immediate_ms, count, offset_ms)
     if not begins_with_planned(recurrence, after_ms):

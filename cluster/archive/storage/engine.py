@@ -121,8 +121,8 @@ class StorageEngine:
         file = None
         if directory is not None:
             self._prepare_files(directory, command)
-            # This is the scrubber's. It is closed after the connections, because closing any
-            # descriptor of a file releases the process's POSIX locks on it, including SQLite's.
+            # The scrubber uses this descriptor. It is closed after the connections, because closing
+            # any descriptor of a file releases the process's POSIX locks on it, including SQLite's.
             file = files.open_descriptor(directory / database.FILE_NAME, os.O_RDWR)
             self._resources.callback(os.close, file)
         db = database.open_for_writing(directory, may_be_empty=not command.has_history)

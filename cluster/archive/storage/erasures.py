@@ -95,7 +95,7 @@ def surviving(rows: Iterable[Row], erasures: Sequence[Row]) -> list[Row]:
         # A schedule's runs are erased one by one, but a one-shot job or a workflow as a whole.
         groups = [by_time.get(row.nominal_ms, [])] if row.recurring else by_time.values()
         later = [one for group in groups for one in group if one.position > row.position]
-        # A redacted parent may serve other customers, so it loses only what it has of the child.
+        # The parent itself was not erased, so it loses only what it has of the child.
         if all(one.state == REDACTED for one in later):
             is_parent = bool(later) and row.state <= SKIPPED
             kept.append(_redacted(row, {int(one.task) for one in later}) if is_parent else row)

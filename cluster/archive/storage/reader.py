@@ -98,7 +98,7 @@ class ArchiveReader:
     ) -> list[Row]:
         for block_id in self._blocks.containing(job, nominal_ms):
             rows = [row for row in (rows_of or self._rows)(block_id) if row.job == job]
-            # These rows have a workflow's id in `job`, and are no records of a job.
+            # `WORKFLOW` and `STEPS` rows have a workflow's id in `job`, and belong to no job.
             rows = [row for row in rows if row.state not in (WORKFLOW, STEPS)]
             rows = [row for row in rows if nominal_ms in (None, row.nominal_ms)]
             if rows:

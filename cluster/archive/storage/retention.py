@@ -84,7 +84,8 @@ class Retention:
                 " WHERE check_ms != 0",
                 (progress.keep_ms,),
             )
-            # A lane is a queue with limits of its own. 0 has `_expire` sort a block's rows anew.
+            # A lane is a queue with limits of its own. A `check_ms` of 0 makes `_expire` regroup
+            # the block's rows.
             db.execute("UPDATE blocks SET check_ms = 0 WHERE lane != ''")
         if queues is not None:
             for queue in {name for name, _ in queues.items() ^ progress.queues.items()}:

@@ -115,7 +115,7 @@ class ArchiveWriter:
         end = end_of(last_index)
         with transaction(self._db):
             if (
-                # The incarnation changes whenever the log may have been cut.
+                # A recovery or a new disk gives the node another incarnation.
                 progress.incarnation not in (0, incarnation)
                 and max(progress.position, end_of(progress.index)) > end
             ):

@@ -531,8 +531,9 @@ class Gatekeeper:
         if closed is None:
             return self._has_memory(lane, head)
         lane.moves += int(left is not None)
-        # Otherwise a job with two busy limits might never find both open. It reserves only at gates
-        # that no more lanes pass, so it keeps no shared limit from other keys.
+        # Without reservations, a job with two busy limits might never find both open. It reserves
+        # only at gates with no more lanes than the closed one, so it keeps no shared limit from
+        # other keys.
         if lane.moves >= _MOVES_BEFORE_RESERVATIONS and is_passing and lane.is_expected:
             kept = [gate for gate in open_gates if gate.lanes <= closed.lanes]
             self._reserve(lane, kept, [lane.use_of(gate) for gate in kept], now_ms)

@@ -65,7 +65,8 @@ def parse_wait(
     if isinstance(other, TimeballError):
         raise other
     if other is None:  # a job that is hidden from the caller looks the same
-        # A worker gets a checkpoint only if it may use one of its queues, so it names the waiter's.
+        # A worker gets a checkpoint only if it may use one of the checkpoint's queues, so the
+        # waiter's queue stands in for the unknown job's.
         own = call.job(write.job)
         awaited = Awaited(0, 0, ("" if own is None else own.queue,))
         return replace(write, awaited=awaited, archived=waiters.UNKNOWN), 0

@@ -143,7 +143,7 @@ async def deliver(
         _refuse_deadlock(call, execution)
     if status not in (WriteStatus.STORED, WriteStatus.DUPLICATE):
         raise write_error(services.state, written, job.queue)
-    # From that level on, `call.propose` has committed the audit entry with the message.
+    # From level `AUDIT_LOG` on, the audit entry is committed with the message.
     if status is WriteStatus.STORED and services.state.level < feature_levels.AUDIT_LOG:
         with suppress(ConsensusError):  # only an event is lost
             await record_action(call, execution_id, once=False)

@@ -75,8 +75,8 @@ async def send_request(call: ApiCall) -> HandlerResult:
 async def _expect_reply(call: ApiCall, sent: messages.MessageSent) -> None:
     execution_id, token = preferred_asker(call.request)
     has_level = call.services.state.level >= feature_levels.COPIED_REPLIES
-    # A busy task forgets a reply within seconds, perhaps before the asker resumes. So the asker
-    # gets a copy. Only a worker may ask for that, since it writes to a leased execution.
+    # A busy task soon drops its replies, perhaps before the asker resumes. So the asker gets a
+    # copy. Only a worker may ask for that, since it writes to a leased execution.
     if token and has_level and call.may(permissions.WORK):
         asker = (*call.identity(execution_id), token)
         request = (*call.identity(sent.execution_id), sent.message_id)

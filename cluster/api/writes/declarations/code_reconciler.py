@@ -473,7 +473,8 @@ def _wanted(declared: DeclaredJob, *, may_put: bool) -> Wanted:
         return _decoded(declared) if is_genuine else None
 
     subject = ("schedule", declared.name, declared.job.queue)
-    # A handover later puts the recorded content, with the rights of another caller.
+    # A handover later puts the recorded content with another caller's rights, so `content` checks
+    # it.
     return Wanted(subject, app_of_module(declared.module), declared.fingerprint, content)
 
 

@@ -154,8 +154,7 @@ async def _change(
         return rejection
     detail = _obstacle(rule, operation.LEVEL)
     if not (detail or rule.dry_run):
-        # It is recorded first, so that no failover leaves a change that a rollback does not know
-        # of.
+        # The change is recorded first, so that no failover can hide it from a rollback.
         rule.confirm(wanted)
         await rule.save()
         status = await rule.call.services.propose(rule.call.audited(operation, emits_event=True))

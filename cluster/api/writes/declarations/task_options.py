@@ -38,8 +38,8 @@ class TaskOptions:
     def __init__(self, call: ApiCall, named: messages.NamedJob) -> None:
         self._call = call
         self._job = named.job
-        # It lists the options that the file states, by step, or under "" for a job without steps.
-        # Work without an entry has not asked for its task's options.
+        # `task_options` lists the options that the file states, by step, or under "" for a job
+        # without steps. Work without an entry has not asked for its task's options.
         self._given = named.task_options or {}
         self.warnings: list[str] = []
 
@@ -99,7 +99,7 @@ class TaskOptions:
         # out.
         if work.on_end is None and options["on_end"] and self._may_create(options["on_end"]):
             work = replace(work, on_end=options["on_end"])
-        # The file's owner tag is no choice of tags.
+        # The owner's tag does not count as a tag that the file has chosen.
         own = replace(work, tags=tuple(x for x in work.tags if not messages.owner_of([x])))
         lacking = [
             name.removesuffix("_ms")

@@ -65,7 +65,7 @@ async def apply_task_steps(rule: Precedence, steps: list[_Step]) -> list[Declara
     """Propose the steps' operations, and return what happened."""
     results = [result for result, _ in steps]
     changes = {at: change for at, (_, change) in enumerate(steps) if change and not rule.dry_run}
-    # They are recorded first, so that no failover leaves a change that a rollback does not know of.
+    # Changes are recorded first, so that no failover leaves one that a rollback does not know of.
     for change in changes.values():
         rule.confirm(_wanted(change.declaration))
     await rule.save()

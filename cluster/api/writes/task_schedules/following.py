@@ -97,7 +97,8 @@ class Following:
         if task is not None:
             defined = self._defined(defined, task, put)
         if job is not None:
-            # Only `FollowTasks` changes an existing job's queue and keys. A put would be refused.
+            # A put that changes an existing job's queue or keys is refused. `FollowTasks` makes
+            # that change.
             return in_place_of(job, defined)
         # A put must not create a job in a queue that its API key may not use.
         return defined if call.may_use(defined.queue) else replace(defined, queue=new.queue)
