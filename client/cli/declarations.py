@@ -71,8 +71,8 @@ class Deploy:
         # spare the schedules that it does not send again.
         first = await client.declare_schedules(replace(request, modules=()))
         results = {each.name: each for each in first}
-        # A deploy states which code is current, so it overrides what a worker would have to wait
-        # out. Schedules that are unchanged or have ended are not forced, and keep their state.
+        # A deploy states which code is current, so it forces the schedules that were not applied.
+        # Those that are unchanged or have ended keep their state, unless --reset names them.
         forced = {*not_applied(first), *self.reset}
         request = replace(
             request,
@@ -99,7 +99,7 @@ class Deploy:
         request = TaskDeclarations(
             tasks=tasks, force=True, prune=self.prune, dry_run=self.dry_run, versions=versions
         )
-        # By these two maps, the schedules that were put for a task follow it to a new queue.
+        # These two maps let the schedules that were put for a task follow it to a new queue.
         request = replace(request, own_queues=own_queues(self.application.tasks))
         request = replace(request, app_queues=app_queues(self.application.tasks))
         if self.prune and self.queues:

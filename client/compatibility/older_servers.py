@@ -90,7 +90,7 @@ def lacks_route(error: TimeballError) -> bool:
 
 def is_too_old(error: TimeballError) -> bool:
     """Whether the cluster lacks a request's route, or the feature level that it needs."""
-    # Unlike the status 404, "no route" also tells an old node from a missing object.
+    # A missing object has the status 404 too, so only the text "no route" shows an old node.
     return error.detail.startswith("no route") or "needs feature level" in error.detail
 
 

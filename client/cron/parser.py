@@ -104,7 +104,7 @@ def parse_fields(text: str, *, second: str) -> CronFields:
         days_of_week=_days_of_week(fields[5]),
         # `?` counts as `*`, or Quartz's form of "Mondays", `0 0 ? * mon`, would match every day.
         both_days=any(field.startswith(("*", "?")) for field in (fields[3], fields[5])),
-        # When the clocks change, such an expression follows them. Any other names fixed times of
+        # When the clocks change, a wildcard expression follows them. Any other names fixed times of
         # day, which are neither dropped nor repeated.
         is_wildcard=any(field.startswith("*") for field in fields[:3]),
     )

@@ -177,7 +177,7 @@ def _item(item: str, position: int, any_weekday: bool) -> str:
         return ",".join(map(str, values[::step])) if step <= len(cycle) else item
     # A day field without its leading * would change how the two day fields combine.
     keeps_meaning = position != _DAY_OF_MONTH or any_weekday
-    # `*/7` stays for that reason too: as a weekday, the parser accepts it.
+    # The weekday `*/7`, which the parser accepts, is kept below for the same reason.
     whole = span["last"] is None or last == cycle[-1]
     if step == len(cycle) and whole and keeps_meaning and item != "*/7":
         return str(first)

@@ -112,7 +112,7 @@ class Masker:
                 spans += [(len(text) - end, len(text) - start) for start, end in ends]
         parts = []
         done = 0
-        # Spans are collected before any is replaced, so that overlapping secrets leave no rest.
+        # All spans are found before any is replaced, so no part of an overlapping secret shows.
         for start, end in sorted(spans):
             if start >= done:
                 parts += [text[done:start], MASK]
@@ -193,8 +193,8 @@ class Masker:
 
 def whole_strings(names: Collection[str], arguments: Mapping[str, Any]) -> Masker:
     """Return a masker of only the arguments that are strings too long to match by chance."""
-    # This serves the check of the jobs that a task enqueues. A field of an argument may be harmless
-    # there, such as the tenant in a login, so it is not looked for.
+    # This checks the limits of the jobs that a task enqueues. A field of an argument may be
+    # harmless there, such as the tenant in a login, so it is not looked for.
     long = {k: v for k, v in arguments.items() if isinstance(v, str) and len(v) >= _LONG_CHARS}
     return Masker(names, long)
 

@@ -89,7 +89,6 @@ class NewCode:
     def without_task(self, queue: str, name: str, enqueued_by: str = "") -> Verdict | None:
         """Judge a job whose task is missing. Returns None for that of another program."""
         app = enqueued_by if enqueued_by in self._apps else None
-        # The app that has declared the task outweighs the one that enqueued the job.
         app = self._declared_apps.get((queue, name)) or app
         # A job without a task is served by a handler or a command, which this check cannot see.
         if not name or (app and app not in self._apps):

@@ -298,7 +298,7 @@ def _client(where: Where, wait_ms: int, limit_ms: Any, _address_inputs: object) 
     )
 
 
-# A result's execution never changes, and a failed search raises, so it is not cached.
+# A result's execution never changes. A failed search raises, so only successes are cached.
 @functools.lru_cache(maxsize=10_000)
 def _execution_id(client: SyncClient, result_id: str) -> str:
     """Search for the execution of a delayed enqueue. Raises `TaskResultDoesNotExist`."""

@@ -182,7 +182,7 @@ class DurableRun:
         if not blocking:
             self._check_form("patched", blocking)
         try:
-            # Two calls above this one is the task's line: `run.patched` lies between them.
+            # The task's line is two frames up, because `run.patched` lies in between.
             answer = self._call_runner.patches.answer(name, calling_line(2))
         except CheckpointError as error:
             self._decision.fail(error)

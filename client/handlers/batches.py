@@ -180,7 +180,7 @@ def end_call(call: ExecutionContext, ended: object) -> Outcomes:
             if job.retry_on is None:  # else one of its hooks has failed
                 job.retry_on = call.retry_on
         elif follow_ups is not None:
-            # The call has no completion of its own, so the first job that succeeds carries them.
+            # The call has no completion, so its follow-ups go with the first job that succeeds.
             _add_follow_ups(job, follow_ups.encoded)
             follow_ups = None
         if call.warnings:

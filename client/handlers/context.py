@@ -390,7 +390,7 @@ class _WorkerSide(HasDurable):
         self._interrupt(self._signal("stopping"))
 
     def _interrupt(self, reason: Signal) -> None:
-        # This comes first, so that a handler which a signal wakes finds it set.
+        # `must_stop` is set first, so that a handler sees it as soon as a signal wakes it.
         self.must_stop = True
         reason.set()
         self._signal("interrupted").set()

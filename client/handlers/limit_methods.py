@@ -115,8 +115,7 @@ class NamedLimitMethods(HasDurableState):
                 "run.hold_limit is async, and holds nothing unless it is awaited; in a plain "
                 "function, write run.sync.hold_limit"
             )
-        # `start_durable` refuses a batch function, which may hold a limit because that stores
-        # nothing.
+        # A hold stores nothing, so a batch function may make one. `start_durable` would refuse it.
         holder: RunLimits = self.limit_holder()
         return holder.hold_limit(limit, until, False)
 

@@ -120,7 +120,7 @@ def is_one_of(error: BaseException, names: Collection[str]) -> bool:
 
 
 def _prefixes(kind: type) -> list[str]:
-    # A job's policy may name the class by a module from which it has since moved.
+    # Some of Timeball's own errors have moved, and a policy may name their former module.
     modules = [kind.__module__, stored_module(kind)]
     if kind.__module__ in SCRIPTS:
         modules += ["__main__", importable_name(kind.__module__) or "__main__"]
@@ -319,7 +319,7 @@ def _message(error: BaseException, masker: Masker | None = None) -> str:
     if isinstance(error, BaseExceptionGroup):  # its own text only counts its members
         first = error.exceptions[0]
         text += f": {type(first).__name__}: {_message(first, masker)}"
-    # Masking precedes the cut, which could leave a part of a secret.
+    # The text is masked first, because the cut could leave an unrecognisable part of a secret.
     if masker is not None:
         text = masker.mask(text)
     if len(text) > MAX_ERROR_MESSAGE:

@@ -296,7 +296,7 @@ class _Files:
                 f'  Its configuration needs join = true, cluster_id = "{members.cluster_id}", and '
                 "a [[nodes]] table for each member below."
             )
-        # A repeated command changes nothing, and must not ask the user to copy the file again.
+        # A repeated command leaves the file as it is, so the user need not copy it again.
         old = self._path.read_bytes()
         steps = str(self._invoke(prepare=False, membership=members, node=name))
         if self._path.read_bytes() != old:

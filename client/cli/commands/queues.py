@@ -29,7 +29,6 @@ def queue() -> None:
 @with_reading_client
 def list_queues(cli: CliContext, /, limit: int, **read_options: Any) -> None:
     """List queues by name."""
-    # Only the leader knows some of the counts, so a node that reaches it is preferred.
     cli.show(cli.collect_current(Client.queues, limit, **read_options), _table)
 
 

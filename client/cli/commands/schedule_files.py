@@ -184,7 +184,7 @@ def export(cli: CliContext, /, queue: str | None, owner: str | None, show_sensit
             "sensitive arguments are masked, so the file cannot be applied as it is: "
             "pass --show-sensitive"
         )
-    # A file identifies its jobs by name, so it cannot hold these.
+    # A file identifies its jobs by name, so it cannot hold a job without one.
     if unnamed := [view.job_id for view in views if not view.name]:
         output.warn(f"recurring jobs without a name are left out: {_first_ten(unnamed)}")
     _warn_of_records(named)

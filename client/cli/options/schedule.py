@@ -228,7 +228,7 @@ class ScheduleEdit(NamedTuple):
         if "start" in given and isinstance(old, Every):
             # The stored anchor would take precedence over the new start.
             given["anchor"] = None
-        # `buffer_all` has another default, but a stored schedule always states its `catch_up`.
+        # With `buffer_all`, `catch_up` defaults to "all", but a stored schedule always states it.
         starts_buffering = given.get("overlap") == "buffer_all" and old.overlap != "buffer_all"
         if starts_buffering and old.catch_up == "one":
             given.setdefault("catch_up", "all")

@@ -163,7 +163,7 @@ class _Reader:
             self._warn(f"{name} is ignored, as in cron: it is always the job's user")
         else:
             self._env[name] = value
-        # Both stay in the environment, from which `crontab_mail` makes notification rules.
+        # MAILTO and MAILFROM stay in the environment, from which `crontab_mail` makes its rules.
         if name in _MAIL and value.strip():
             if not addresses(value):
                 self._warn(f"{name} is not carried over: expected addresses, separated by commas")

@@ -150,7 +150,7 @@ class _FieldReader:
         elif found["first"] and found["step"] and not found["last"]:
             self._warn(f"{item} is read as {first}-{last}/{step}; busybox runs it only at {first}")
         # With such a step, only the first value is left.
-        # The cluster's parser rejects such a step, so it is replaced below.
+        # The cluster's parser rejects it, so the item is rewritten below.
         too_long = step > max(1, len(values) - 1)
         values = [value for value in values[::step] if value >= field.low]
         if too_long and values:

@@ -228,7 +228,7 @@ def _batches(declarations: Sequence[FileJob]) -> Iterator[list[FileJob]]:
             packed = msgspec.msgpack.encode(declared.job)
             if len(packed) > _BATCH_BYTES:
                 raise ValueError(f"a payload has at most {messages.MAX_PAYLOAD_BYTES:,} bytes")
-            # What a node cannot decode fails the whole request, and so would have no line.
+            # If a node cannot decode a job, the whole request fails, and the error names no line.
             msgspec.msgpack.decode(packed, type=messages.JobPut)
         except (OverflowError, ValueError, msgspec.ValidationError) as error:
             raise InvalidFile([f"{declared.locate('')}: {error}"]) from None

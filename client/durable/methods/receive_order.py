@@ -92,7 +92,7 @@ class ReceiveOrder:
         self._made = table.made
         self._stored = table.stored
         self._is_alone = is_alone
-        # It stands for this call of the handler. Middleware may call the handler again.
+        # The token stands for this call of the handler, which middleware may call again.
         self._token = object()
         self._differences = differences
         self._streams = table.streams
@@ -215,7 +215,7 @@ class ReceiveOrder:
     def _check_previous(self, call: DurableCall, was: Place, index: int) -> None:
         """Compare the call that a stored receive directly follows with the one that it followed."""
         now = place_of(call)
-        # 0 is from a release that stored no place, so it is no evidence of a difference.
+        # An earlier release stored no place, so 0 is no evidence of a difference.
         if was.previous in (0, mark_of(previous := self._previous())):
             return
         skipped = self._by_mark.get(was.previous, "")

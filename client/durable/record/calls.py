@@ -353,7 +353,7 @@ class ChildCall(DurableCall):
         self._job = self._call.job
 
     def find_inputs(self) -> Sequence[Any]:
-        # `earlier_forms` needs the payload's class to match a hash from before it gained a field.
+        # With the payload's class, `earlier_forms` can match a hash from before it gained a field.
         note_payload(self._job.payload)
         # The hash is of the form that travels, so it does not depend on the payload's classes.
         encoded = encode_request([self._job.queue, self._job.payload])

@@ -100,7 +100,7 @@ class Decision:
 
     def suspend(self, suspension: Suspension, instead_of: Suspension | None = None) -> None:
         """Decide to suspend, unless anything but `instead_of` is decided."""
-        # `instead_of` lets a thread add its waits, and a restart stand back until
+        # With `instead_of`, a thread adds its waits to a suspension, and a restart is put off until
         # its facts are stored.
         with self._lock:
             if self.suspension is instead_of and self.error is None:

@@ -135,7 +135,7 @@ class Raised:
                 self.stored[name] = error
                 self._due.pop(name, None)
             for name in list(self._to_mark):
-                # If it is no longer open, the error itself is stored instead.
+                # An error that is no longer open is stored itself, and needs no marker.
                 if name in self._open:
                     await mark(name, blocking)
                 self._marked.add(name)

@@ -39,7 +39,7 @@ class BranchActivity:
         self, loop: asyncio.AbstractEventLoop, roots: set[Task], callers: set[Task]
     ) -> bool:
         """Whether any branch can make progress. `callers` have made durable calls."""
-        # Such a call is woken, but its task has not run yet.
+        # A parked call may have been woken although its task has not run yet.
         if any(future.done() for future in self._parked):
             return True
         # An observed loop (the worker's) records each handler's timers, which are checked per task.
@@ -59,8 +59,7 @@ class BranchActivity:
 
     def is_working_within(self, timer: HandlerTimer, callers: set[Task]) -> bool:
         """Whether a task in the block of a time limit can make progress."""
-        # False lets a replayed time limit expire at once. Without the second check, one around a
-        # passive scope would expire only when the whole run rests.
+        # False lets a replayed time limit expire at once, before the whole run rests.
         enclosed = {task for task in callers if branches.encloses(timer, task)} | {timer.task}
         if not branches.is_working(enclosed, self._parked):
             return False

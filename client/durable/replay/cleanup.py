@@ -88,7 +88,7 @@ class CleanupPoint:
 
     def cancel_early(self, task: Task) -> None:
         """Cancel a replay that is too slow, so that at least the blocks it is in clean up."""
-        # Either shows that the task is cleaning up already, which a cancellation would cut short.
+        # A task that is cleaning up already must not be cut short by a cancellation.
         if not (self.has_begun or self._allowed):
             self._context.warn(
                 "the replay for the clean-up was too slow and was cancelled where it was, so the "

@@ -189,7 +189,7 @@ class Sequencer:
         """Record that a time limit has expired. The next release waits for the task's reaction."""
         if is_new and self.order.has_begun:
             self.order.add(fact, self._previous)
-        # The values of `_ahead` are None, so that result means that the fact had a place.
+        # All values of `_ahead` are None, so `pop` returns None if the fact had a place.
         if self._ahead.pop(fact, False) is None or (is_new and self.order.has_begun):
             self._previous = fact
         self.resume()

@@ -213,7 +213,6 @@ class TimeLimits:
         for limit in self.around():
             if limit.update(()):
                 raise limit.expire_by_raising()
-            # The snooze ends by the deadline, so that the next run can expire in time.
             delay_ms = min(delay_ms, limit.left_ms())
         return delay_ms
 

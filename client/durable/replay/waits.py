@@ -629,7 +629,7 @@ class Waits:
 
     def _waiting_for(self, names: list[str]) -> Suspension:
         if self._leaving:
-            # A handover is due again at once, unless the cluster needs time to make room.
+            # After a handover the execution is due at once, unless the cluster must make room.
             return self._decision.report(delay_ms=FULL_QUEUE_MS if self._table.is_refused else 0)
         if self._idleness.is_evicted:
             return self._decision.report(delay_ms=_EVICTED_MS)

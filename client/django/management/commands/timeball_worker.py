@@ -64,7 +64,7 @@ def _run(options: dict[str, Any]) -> None:
         if (value := options[str(option.name)]) is not None
     }
     values = {**context.params, **given, "modules": tuple(options["modules"])}
-    # Only those that were given count, or click's defaults would override the backend's OPTIONS.
+    # Click's defaults for the connection must not override the backend's OPTIONS.
     for name in _CONNECTION:
         del values[name]
     if "urls" in given:

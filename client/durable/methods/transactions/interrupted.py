@@ -92,8 +92,8 @@ class InterruptedTransactions:
                     self._table.collect_facts()
                     await self._table.store_facts(blocking)
         finally:
-            # It has committed, or nobody can tell.
-            # Either way the task must not see the interruption.
+            # The transaction has committed, or nobody can tell. Either way the task must not see
+            # the interruption.
             if not call.has_failed:
                 self._decision.suspend(self._decision.report(delay_ms=delay_ms))
             self._in_doubt.discard(resolved)
