@@ -77,7 +77,7 @@ class Trial:
                 await self._back_up(old.url(await old.leader()), client)
         new = LocalCluster.in_directory(self._directory / "new", names=NEW_NODES, limits=limits)
         with self._step("restore", "Restoring five nodes"):
-            # Restored nodes form a cluster only with nodes that hold the same state.
+            # Restored nodes form a cluster only if they all come from the same backup.
             command = ("restore", self._file, "--config", new.config, "--node")
             await asyncio.gather(*(run_timeball(*command, name) for name in NEW_NODES))
         try:

@@ -74,7 +74,7 @@ class Nemesis:
         while clock() < until_s:
             await self.check_nodes()
             if (fault := next(faults, None)) is None:
-                # With `--faults none` there are no faults, but the nodes are still watched.
+                # With `--faults none`, the nodes are still watched.
                 await asyncio.sleep(LOOK_S)
                 continue
             await self._inject(fault, (await self._nodes.leader()).node)

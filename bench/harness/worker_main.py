@@ -47,7 +47,7 @@ class Handlers:
                 raise ConnectionError(f"attempt {context.attempt}: a required service is down")
             case workload.POISON if not self._cure.exists():
                 raise Poisoned("the template of this invoice is broken")
-            # The demo kills or freezes the worker of these first attempts, so they never end.
+            # These first attempts never end, so that the demo can kill or freeze their worker.
             case workload.CRASH if context.attempt == 1:
                 await asyncio.Event().wait()
             case workload.ZOMBIE if context.attempt == 1:

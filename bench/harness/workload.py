@@ -122,7 +122,7 @@ async def submit_stream(client: RecordingClient, stop: asyncio.Event) -> None:
     following = loop.time()
     async with asyncio.TaskGroup() as creates:
         while not stop.is_set():
-            # At the limit a create is skipped, because waiting for room would close the loop.
+            # At the limit a create is skipped, so that no backlog of waiting creates builds up.
             if not free.locked():
                 creates.create_task(create())
             following += STREAM_SPACING_S

@@ -99,7 +99,7 @@ def measure(run: Run) -> Figures:
 
 def lag_of(deliveries: Sequence[Delivered]) -> Lag:
     """Summarise fire lags; all zero when there is none."""
-    # A delivery may arrive ahead of its due time, so the wait that it orders counts too.
+    # A delivery may arrive ahead of its due time, so the lag counts until the job may start.
     lags = sorted(_ms(d.startable_us - d.due_ms * 1000) for d in deliveries)
     if not lags:
         return Lag(0.0, 0.0, 0.0, 0)
@@ -123,7 +123,7 @@ def leader_kills(run: Run) -> list[ProcessSignalled]:
 def next_leader(run: Run, kill: ProcessSignalled) -> LeaderObserved | None:
     """The next leader seen, of a higher term than any before the kill."""
     seen = run.of(LeaderObserved)
-    # A sighting of the killed leader may be recorded after the kill, so time alone does not do.
+    # The killed leader may still be recorded as seen after the kill, so the term is compared too.
     before = max((s.term for s in seen if s.at_us <= kill.at_us), default=0)
     return next((s for s in seen if s.at_us > kill.at_us and s.term > before), None)
 

@@ -196,7 +196,7 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
             return await handler()
         state = ContextValue(_AGENT_RUN, _AgentRun(ctx.usage))
         try:
-            # The framework calls this in a helper task, so the task's branch is that one's parent.
+            # The framework calls this in a helper task, whose parent is the caller's branch.
             scope = runs.agent_scope(run, self.name, ctx.deps, in_helper_task=True)
             with state, scope as agent, durable_exec.replay_scope():
                 await runs.check_prompt(run, _text_of(ctx.prompt), agent.is_repeat)

@@ -110,7 +110,7 @@ class ModelCall:
             self._agent.check_not_inserted()
             differences = self._agent.run.start_durable().differences
             differences.compare(_key_of(self._asked), None, _stored_question)
-            # New code may reject an answer that the old code accepted, and that was then approved.
+            # New code may reject an answer with which the old code has already ended this run.
             if self._asked["is_correction"]:
                 self._agent.check_new_correction()
 
@@ -142,8 +142,8 @@ class ModelCall:
         # A new revision may stand for what the function reads, such as a prompt in the settings.
         is_same_function = earlier["sources"] == asked["sources"] != ""
         is_recomputed = is_same_function and found == [_DIFFERENCES["instructions"]]
-        # `doubt` refuses the replay only if the code has changed. With the same code the cause is
-        # live data, which no rollback brings back.
+        # `doubt` refuses the replay only if the code has changed or the task is strict. With the
+        # same code the cause is live data, which no rollback brings back.
         if found and (differences.has_other_revision or not is_recomputed):
             differences.doubt(what, _REMEDY)
         elif earlier["exact"] != asked["exact"]:

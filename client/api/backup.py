@@ -82,7 +82,7 @@ class BackupCalls(BaseClient):
                     return await self._download(write, archive, progress)
             except _BadDownload as error:
                 problem = str(error)
-            # A stream cannot take back the part that it has got.
+            # Bytes that were written to a stream cannot be taken back for another try.
             if not isinstance(path, str | os.PathLike):
                 raise errors.Unavailable(f"the backup failed, from {problem}")
         raise errors.Unavailable(f"the backup failed {MAX_DOWNLOADS} times, last from {problem}")

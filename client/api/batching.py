@@ -320,7 +320,7 @@ class CreateBatcher(ABC, Generic[E]):
 
     def _ended(self, client: BaseClient, sent_ms: int) -> None:
         with self._lock:
-            # `_batch_for` has already dropped a request that took longer than the hold.
+            # `_batch_for` may have dropped a request that took longer than the hold.
             if sent_ms in self._sent_ms:
                 self._sent_ms.remove(sent_ms)
             if self._open is not None and self._open.earliest_ms <= client._policy.now_ms():

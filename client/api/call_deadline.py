@@ -72,7 +72,7 @@ def limit(wanted_ms: int) -> int:
 def on_freeze() -> Callable[[int], None]:
     """Return a function that moves the deadline by a freeze, even if the deadline is hidden."""
     # A freeze is a time in which this process did not run, which is no node's fault. The deadline
-    # is bound now, because the retry loop calls this under `hidden_from`.
+    # is bound now, because the retry loop calls the returned function under `hidden_from`.
     return (_active() or _Deadline()).excuse
 
 

@@ -45,7 +45,6 @@ class LimitCalls(BaseClient):
         min_index: int = 0,
     ) -> LimitView:
         """Return the allowance and the use of a limit, or of one key. Raises `NotFound`."""
-        # `text` is the key as the cluster stores it, or None for the whole limit.
         name, text = name_and_key(limit, key)
         fresh = self._freshness(consistency, min_index)
         return await self._get(_path(name), LimitView, key=text, **fresh)

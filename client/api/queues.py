@@ -86,7 +86,7 @@ def warn_of_queue(
     causes = list(lacks)
     for cause in causes:
         kind, _, name = cause.partition(" ")
-        # A node sends each cause as "KIND NAME". A named limit belongs to no queue.
+        # A cause is "KIND" or "KIND NAME". A named limit belongs to no queue.
         subject = "" if kind == "limit" else queue, cause
         if _is_served_here(queue, cause):
             continue

@@ -58,7 +58,7 @@ class WorkflowCalls(ExecutionCalls, QueueWarnings):
             # A repeat may have other headers, such as another trace, and must still be a duplicate.
             fields["ignore_headers"] = True
         body = encode_request(fields)
-        # Large steps do not count, because `_call` moves their values to the object store.
+        # Large values do not count, because `_call` moves them to the object store.
         if (size := len(body) - movable_bytes(encoded.values())) > MAX_BODY_BYTES:
             raise TooLarge.at(
                 "steps",

@@ -104,7 +104,7 @@ async def until_broken(generating: Coroutine[Any, Any, None]) -> None:
         broken.append(context.get("exception") or RuntimeError(context["message"]))
         main.cancel()
 
-    # The raw generators run in callbacks. One that only logged would silently lower the load.
+    # The raw generators run in callbacks, whose errors the event loop would otherwise only log.
     asyncio.get_running_loop().set_exception_handler(end)
     try:
         await generating

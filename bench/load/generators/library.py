@@ -86,7 +86,6 @@ class LoggingClient(Client):
         self.log.reports += 1
         reports = await super().complete(items, **options)
         self.log_started()
-        # `log_started` has just entered the tokens of the latest calls.
         numbers = [self._numbers_by_token.pop(item.token) for item in items]
         others = {at: one.verdict for at, one in enumerate(reports) if one.verdict != "accepted"}
         self.log.reported(numbers, others)

@@ -50,7 +50,7 @@ def run_now(
     # `run_now` returns True for a job that was already due too, so only this read can tell.
     before = cli.call(lambda client: client.execution(given, consistency="strong"))
     is_due = cli.call(lambda client: client.run_now(given))
-    # A delayed job's execution has a new id now, and a False does not say why.
+    # A delayed job's execution has a new id now, and `run_now` gives no reason if it refuses.
     view = cli.call(lambda client: client.execution(given, consistency="strong"))
     if not is_due:
         why = f"has ended ({view.state})" if view.state in ENDED else "is already running"

@@ -206,7 +206,7 @@ def _change_matches(
 
     Selecting everything requires an explicit --all.
     """
-    # The client takes no filters for all dead letters, so a forgotten one must not purge them all.
+    # Without filters the client selects every dead letter, which must not happen by accident.
     if bool(filters) is everything:
         raise click.UsageError(
             "select dead letters in exactly one way: execution ids, filters such as --queue, or "
