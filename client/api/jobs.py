@@ -160,7 +160,7 @@ class JobCalls(ExecutionCalls, QueueWarnings):
         `force` skips or ends the clean-up of a durable task and of its children. `children` also
         cancels the children of one that has already succeeded or died. `caller` is the id of the
         calling execution: the run of a schedule that it is, or is a child or step of, goes on.
-        `Task.delete_schedule` sets `whole_name`, so that a later job of the name is cancelled too.
+        `Task.delete_schedule` sets `whole_name`, which also cancels the name's other jobs.
 
         If the first response was lost, the retry may return "finished" for a job that it cancelled.
         """

@@ -69,7 +69,11 @@ class TaskScheduleView(Answer, frozen=True):
 
 
 class SchedulePlace(Answer, frozen=True):
-    """The name under which a schedule is put or deleted, and the job that has it now, if any."""
+    """The name under which a schedule is put or deleted, and the job that has it now, if any.
+
+    A cancel with one of these ids deletes the schedule, with the unfinished runs of earlier jobs.
+    If there are any, the id is another form of the job's own.
+    """
 
     job_name: str
     job_id: str = ""

@@ -105,7 +105,15 @@ async def get(kind: type[H], client: Client, task: Any, name: str) -> H | None:
         paused = job.timetable.paused is not None
         next_at = next(iter(job.next_fires), None)
         timetable = cast("Timetable", job.schedule)
-        view = TaskScheduleView(name, job_id, job.queue, timetable, job.payload, paused, next_at)
+        view = TaskScheduleView(
+            name=name,
+            job_id=job.job_id,
+            queue=job.queue,
+            schedule=timetable,
+            payload=job.payload,
+            paused=paused,
+            next_at=next_at,
+        )
     return kind(client, task, await _loaded(client, view), is_masked=False)
 
 

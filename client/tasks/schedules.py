@@ -138,7 +138,7 @@ class ScheduleMethods(_HasSchedules, Generic[P]):
         dates, its count of runs and its pause. Once `until` or `max_runs` has ended it, a repeat
         does nothing, and a changed put begins a new round unless it has the same `start`. An `At`
         with a future time makes a timer, which the next put moves. Once it is due, a put makes
-        another, whose run waits for that one.
+        another, whose run waits for that one. A late run may put a past time after its own.
 
         It follows the task through deploys, except for the options that `with_options` has set.
         Inside Django's `atomic()`, it returns None, and the change is made if and only if the
@@ -401,7 +401,7 @@ async def _delete(client: Client, task: Any, name: str) -> bool:
         nonlocal caller, whole_name
         found = await _find(client, task, name)
         caller = _caller() if found.follows_tasks else ""
-        whole_name = found.has_rounds  # a run may put its next time before the cancel arrives
+        whole_name = found.has_rounds
         if found.place.has_unfinished_runs:
             return found.place.ended_job_id
         if found.place.ended_job_id:

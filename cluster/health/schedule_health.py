@@ -176,7 +176,7 @@ class ScheduleJudge:
     def _held_up(self, job: Job, recurrence: Recurrence) -> str:
         """Explain that a long run delays or displaces the following ones; "" if none does."""
         runs = recurrence.live.values()
-        line = runs if recurrence.allows_overlap else line_of(recurrence, self._state.level)
+        line = runs if recurrence.allows_overlap else line_of(job, self._state.level)
         live = list(islice(line, _EXAMINED))
         # A run with a token has begun. It holds up others also while it is suspended or awaits a
         # retry.

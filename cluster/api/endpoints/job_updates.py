@@ -84,7 +84,7 @@ from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.bounds import MAX_SKIPS
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.results import CancelStatus, Changed, ChangeStatus
-from timeball.cluster.wire.ids import api_names
+from timeball.cluster.wire.ids import api_names, is_whole_name_id
 from timeball.cluster.wire.timestamps import parse_timestamp, render_optional, render_timestamp
 
 endpoints = Endpoints("jobs")
@@ -105,8 +105,10 @@ _CANCEL_STATUSES = api_names(CancelStatus, messages.CancelStatusName)
     summary="Create or replace a named recurring job",
     description="""
     Of concurrent puts, the last in the log wins. A paused job stays paused. Once no run lies ahead
-    or the job is cancelled, a put creates a new job, whose versions start at 1. Its runs wait for
-    the name's unfinished runs, unless either job allows overlap.
+    or the job is cancelled, a put creates a new job, whose versions start at 1. Unless either job
+    allows overlap, its runs wait while another run of the name is running. A timer, which lists a
+    single time, waits until the earlier timers' runs have ended. While a run is running, a new
+    timer may have a past time after the name's last one, and is then due at once.
 
     An edit with a future `until` is accepted even if it leaves no run. Until then, the next put
     goes on with the schedule's anchor, count of runs and previous success, and in the same job if
@@ -346,7 +348,8 @@ def _parse_change(
       cleans up first.
     - `finished`: the job had already ended.
 
-    With the latest job of a schedule's name, the name's earlier jobs are cancelled too.
+    With `whole_name`, or with the id in the `place` of `POST /v1/schedules/find`, the other jobs of
+    a schedule's name are cancelled too.
 
     The children of a durable task that has succeeded or died go on, and the response counts them in
     `children`. A cancel with the id of one run of a recurring job gets 409:
@@ -400,8 +403,9 @@ def _cancel_of(
         return operation
     own_run = calling_run(call, job.recurrence.name, body.caller)
     spared_job, spared_ms = own_run or (0, operation.spared_ms)
+    whole_name = body.whole_name or is_whole_name_id(call.request.parameters["job_id"])
     return msgspec.structs.replace(
-        operation, spared_job=spared_job, spared_ms=spared_ms, whole_name=body.whole_name
+        operation, spared_job=spared_job, spared_ms=spared_ms, whole_name=whole_name
     )
 
 

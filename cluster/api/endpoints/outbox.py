@@ -273,7 +273,7 @@ async def _parse_change(call: ApiCall, change: messages.ScheduleChange) -> _Pars
     task = None
     if change.of_task is not None and services.state.level >= feature_levels.TASK_SCHEDULES:
         task = CallersTask(call, change.of_task)
-        put = put and replace(put, of_task=change.of_task)
+        put = put and replace(put, of_task=replace(change.of_task, caller=change.caller))
     name = change.name if task is None else task.job_name()
     job = services.state.named(name)
     if job is not None:

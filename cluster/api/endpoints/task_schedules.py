@@ -27,6 +27,7 @@ from timeball.cluster.state.model.schedule_records import needs_delete
 from timeball.cluster.state.model.task_schedules import can_follow, name_given
 from timeball.cluster.state.queries import MAX_SCANNED
 from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.wire.ids import encode_whole_name_id
 from timeball.cluster.wire.query import MAX_PAGE_BYTES
 from timeball.cluster.wire.timestamps import render_optional
 
@@ -91,8 +92,9 @@ def _place(call: ApiCall, task: CallersTask) -> tuple[messages.SchedulePlace, Jo
     # delete must not find it.
     if is_own and task.was_put_elsewhere(job):
         return messages.SchedulePlace(name), None
+    job_id = _id_for_delete(call, name, job) if is_own else str(job.id)
     place = messages.SchedulePlace(
-        job_name=name, job_id=str(job.id), version=job.version, owner=owner, is_taken=not is_own
+        job_name=name, job_id=job_id, version=job.version, owner=owner, is_taken=not is_own
     )
     return place, job if is_own else None
 
@@ -105,10 +107,17 @@ def _ended_place(call: ApiCall, task: CallersTask, name: str) -> messages.Schedu
         return messages.SchedulePlace(name)
     return messages.SchedulePlace(
         name,
-        ended_job_id=str(ended.id),
+        ended_job_id=_id_for_delete(call, name, ended),
         needs_delete=needs_delete(ended, call.services.now_ms()),
         has_unfinished_runs=bool(rounds),
     )
+
+
+def _id_for_delete(call: ApiCall, name: str, job: Job) -> str:
+    """Return an id of the name's latest job whose cancel leaves no run of the name."""
+    if any(other.id != job.id for other in call.services.state.unfinished_rounds(name)):
+        return encode_whole_name_id(job.id)
+    return str(job.id)
 
 
 async def _page(

@@ -17,12 +17,13 @@ from timeball.cluster.api.errors.rejections import conflict_at
 from timeball.cluster.api.parsing.edit_warnings import edit_warnings
 from timeball.cluster.api.parsing.jobs import JobParser
 from timeball.cluster.api.parsing.schedules import NO_FUTURE_TIME
+from timeball.cluster.api.writes.task_schedules.callers import calling_run
 from timeball.cluster.api.writes.task_schedules.following import Following
 from timeball.cluster.api.writes.task_schedules.lookups import CallersTask
 from timeball.cluster.schedule.timetable import time_after
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.indexes.ended_schedules import is_repeat
-from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.model.records import ExecutionState, Job
 from timeball.cluster.state.model.schedule_records import takes_up
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import NewJob, StoredWorkflow
@@ -113,6 +114,10 @@ class PutParser:
                 warnings += edit_warnings(job, new.timetable, services.now_ms())
             if job is None:
                 warnings += _twin_warnings(call, name, new, body.of_task)
+            if job is None and parsed.over is not None:
+                late_ms = _late_timer_ms(call, name, new, body.of_task)
+                if late_ms is not None:
+                    return SchedulePut(replace(new, first_ms=late_ms), warnings, None)
             return SchedulePut(new, warnings, parsed.over)
 
         if moved is not None:
@@ -139,6 +144,32 @@ class PutParser:
                 return _from_next_time(put, services.now_ms())
         # Nodes below this level cannot apply a put with `own_job`.
         return put._replace(own_job=own_job) if has_records else put
+
+
+def _late_timer_ms(
+    call: ScopedCall, name: str, new: NewJob, of_task: messages.OfTask | None
+) -> int | None:
+    """Return the past time of a timer that a run may have put as its next; None to refuse it.
+
+    A run that has waited for the one before it is late, and so is `scheduled_at` plus a minute.
+    """
+    rounds = list(filter(call.may_see, call.services.state.unfinished_rounds(name)))
+    records = [job.recurrence for job in rounds if job.recurrence is not None]
+    # A client of release 0.23 names no caller, nor does the check before a row is written to an
+    # outbox. A row names it, and may arrive after the run has ended.
+    is_running = any(
+        run.state is not ExecutionState.SCHEDULED for one in records for run in one.live.values()
+    )
+    is_own_put = of_task is not None and calling_run(call, name, of_task.caller) is not None
+    if new.timetable is None or not new.timetable.is_timer or not (is_running or is_own_put):
+        return None
+    finished = call.ended_schedule(name)
+    if finished is not None and finished.recurrence is not None:
+        records.append(finished.recurrence)
+    if not records:  # the schedule was deleted
+        return None
+    # No time runs twice, also if the retry of a run puts it again with other arguments.
+    return time_after(new.timetable, max(one.planned_ms for one in records))
 
 
 def _twin_warnings(

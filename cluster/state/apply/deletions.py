@@ -1,4 +1,4 @@
-"""Cancels jobs on request. For a named schedule, that deletes all rounds of its name."""
+"""Cancels jobs on request. The delete of a named schedule cancels all rounds of its name."""
 
 # Compiled with mypyc.
 
@@ -8,6 +8,7 @@ from timeball.cluster.state.apply import cancellation
 from timeball.cluster.state.apply.executions import touch_shared_line
 from timeball.cluster.state.apply.jobs import cancel_job
 from timeball.cluster.state.model.records import ExecutionState, Job, JobState
+from timeball.cluster.state.model.timetables import shares_line
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.api_keys import in_scope
@@ -22,9 +23,9 @@ def cancel_jobs(store: Store, operation: CancelJobs) -> list[CancelStatus]:
 
 
 def _delete(store: Store, job_id: int, operation: CancelJobs) -> CancelStatus:
-    name = _name_to_delete(store, job_id, operation.whole_name)
+    name = _name_to_delete(store, job_id) if operation.whole_name else ""
     if not name:
-        return _delete_job(store, job_id, operation)
+        return _cancel_alone(store, job_id, operation)
     latest = store.latest_round(name)
     assert latest is not None
     # Without their list, the rounds share no line, which each cancelled run would search again.
@@ -41,7 +42,16 @@ def _delete(store: Store, job_id: int, operation: CancelJobs) -> CancelStatus:
     return status
 
 
-def _name_to_delete(store: Store, job_id: int, whole_name: bool) -> str:
+def _cancel_alone(store: Store, job_id: int, operation: CancelJobs) -> CancelStatus:
+    status = _delete_job(store, job_id, operation)
+    job = store.jobs.get(job_id)
+    if job is not None and job.recurrence is not None and shares_line(job.recurrence, store.level):
+        # A timer has left its series, although its run may have yet to clean up.
+        touch_shared_line(store, job.recurrence.rounds)
+    return status
+
+
+def _name_to_delete(store: Store, job_id: int) -> str:
     """Return the name whose rounds go with a job; "" if the job goes alone."""
     job = store.jobs.get(job_id) or store.ended_schedules.by_id.get(job_id)
     if job is None or job.recurrence is None or store.level < feature_levels.ROUNDS:
@@ -49,8 +59,7 @@ def _name_to_delete(store: Store, job_id: int, whole_name: bool) -> str:
     latest = store.latest_round(job.recurrence.name)
     if latest is None or job.is_deleted or not _is_in_scope(store, job):
         return ""
-    # A delete by name sets `whole_name`, because a newer round may have begun since its lookup.
-    return job.recurrence.name if whole_name or latest.id == job_id else ""
+    return job.recurrence.name
 
 
 def _is_in_scope(store: Store, job: Job) -> bool:

@@ -32,7 +32,7 @@ from timeball.cluster.state.model.records import (
     origin_of,
 )
 from timeball.cluster.state.model.sizes import execution_bytes, kept_bytes
-from timeball.cluster.state.model.timetables import first_in_line, shares_line
+from timeball.cluster.state.model.timetables import first_in_line, is_in_series, shares_line
 from timeball.cluster.state.model.transitions import TransitionEvent, move
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
@@ -325,6 +325,8 @@ def _touch_first_in_line(store: Store, job: Job, ended: Execution | None = None)
     is_cancelled = job.state is JobState.CANCELLED and store.level >= feature_levels.LINEAR_CANCEL
     if not is_cancelled or _may_free_other_round(store, job, ended):
         _give_turn(store, first_in_line(job, store.level), ended)
+        if job.recurrence is not None and shares_line(job.recurrence, store.level):
+            touch_shared_line(store, job.recurrence.rounds)
 
 
 def _may_free_other_round(store: Store, job: Job, ended: Execution | None) -> bool:
@@ -336,11 +338,15 @@ def _may_free_other_round(store: Store, job: Job, ended: Execution | None) -> bo
 
 
 def touch_shared_line(store: Store, rounds: list[Job]) -> None:
-    """Mark the first in the line of these rounds as touched, after one of them has left it."""
+    """Mark the first in each line of these rounds as touched, after a run may have left it."""
+    has_touched_series = False
     for job in rounds:
-        if (first := first_in_line(job, store.level)) is not None:
-            _give_turn(store, first, None)
-            return
+        if has_touched_series and is_in_series(job):
+            continue  # a name may have thousands of due timers, and they have the same line
+        first = first_in_line(job, store.level)
+        _give_turn(store, first, None)
+        if first is not None and is_in_series(job):
+            has_touched_series = True
 
 
 def _give_turn(store: Store, first: Execution | None, ended: Execution | None) -> None:

@@ -3,8 +3,8 @@
 Backfilled runs and catch-up runs keep their place in line: no rule skips them, and they do not
 count as buffered. `model.timetables` has the order of the line.
 
-A run waits for those of its name's earlier rounds, and is never skipped for them: a timer, or the
-immediate run of a new subscription, has no later run to make up for it.
+A run waits for those of its name's other rounds that are in its line, and is never skipped for
+them: a timer, or the immediate run of a new subscription, has no later run to make up for it.
 """
 
 # Compiled with mypyc.
@@ -63,8 +63,9 @@ def _resolve_overlap(store: Store, recurrence: Recurrence, execution: Execution)
     """Skip or buffer an occurrence that meets other runs, or supersede the earlier ones."""
     rule = recurrence.timetable.overlap
     place = place_in_line(execution, store.level)
+    job = execution.job
     # Only `cancel_running` acts on earlier rounds. Under the other rules, a run waits for them.
-    runs = line_of(recurrence, store.level) if rule == CANCEL_RUNNING else recurrence.live.values()
+    runs = line_of(job, store.level) if rule == CANCEL_RUNNING else recurrence.live.values()
     line = sorted(runs, key=lambda one: place_in_line(one, store.level))
     ahead = [other for other in line if place_in_line(other, store.level) < place]
     # A late timetable may create this occurrence in front of a run that was triggered meanwhile.
@@ -72,8 +73,8 @@ def _resolve_overlap(store: Store, recurrence: Recurrence, execution: Execution)
     if store.level < feature_levels.OVERLAP_WITH_TRIGGERS:
         behind = []
     if not (ahead or behind):
-        first = first_in_line(execution.job, store.level)
-        if first is not None and first.job is not execution.job:
+        first = first_in_line(job, store.level)
+        if first is not None and first.job is not job:
             _wait_behind(store, first, [execution])
     elif rule == SKIP:
         skip_occurrence(store, execution, OutcomeKind.SKIPPED, OVERLAP)
@@ -100,7 +101,7 @@ def line_up(store: Store, recurrence: Recurrence, runs: list[Execution]) -> None
     if not runs:
         return
     if recurrence.timetable.overlap == CANCEL_RUNNING:
-        for other in sorted(line_of(recurrence, store.level), key=lambda one: one.nominal_ms):
+        for other in sorted(line_of(runs[0].job, store.level), key=lambda one: one.nominal_ms):
             if not _keeps_place(other) and is_ahead(other, runs[0], store.level):
                 _supersede(store, other)
     # A catch-up run has no mark of its own. `_keeps_place` recognises it by this time.

@@ -67,7 +67,7 @@ def declare_job(store: Store, operation: DeclareJob) -> Changed:
             return Changed(ChangeStatus.FULL)
     if definition is None:
         new = _with_kept_pause(store, new)
-        cancel_jobs(store, CancelJobs([job_id]))
+        cancel_jobs(store, CancelJobs([job_id], whole_name=True))
         changed = Changed(ChangeStatus.CHANGED, job_id)
     elif operation.moved_job:
         changed = move_schedule(store, operation.moved_job, new.name, definition)

@@ -151,7 +151,8 @@ def _change_schedule(store: Store, change: NamedChange, job: NewJob | None) -> C
 def _delete(store: Store, job_id: int, change: NamedChange) -> None:
     # A run that deletes its own schedule goes on. Rows from below level 22 have only its time.
     spared_job, spared_ms = change.caller or (0, change.spared_ms)
-    cancel_jobs(store, CancelJobs([job_id], spared_ms=spared_ms, spared_job=spared_job))
+    delete = CancelJobs([job_id], spared_ms=spared_ms, spared_job=spared_job, whole_name=True)
+    cancel_jobs(store, delete)
 
 
 def _may_replace(

@@ -1,8 +1,8 @@
 """Keeps a schedule's name bound to its jobs until their last runs have ended.
 
 A put after a schedule's end begins a new *round*, which is another job of the same name. The runs
-of earlier rounds may be unfinished, as when a timer is put again while it runs. All rounds of a
-name share one line (see `model.timetables`), and a delete cancels them all.
+of earlier rounds may be unfinished, as when a timer is put again while it runs. The rounds of a
+name wait for each other (see `model.timetables`), and a delete cancels them all.
 """
 
 # Compiled with mypyc.

@@ -4,7 +4,11 @@ An occurrence is active from its due time until it ends, including retries. A jo
 a line: leased ones first, then suspended ones, then those waiting for a retry, then the rest by due
 time. Among those that are not leased, any that hold their concurrency key come first, because the
 others need that key. Unless the overlap rule is `allow`, only the first in line may be leased.
-The jobs of one name share a line, except for those that allow overlap (see `indexes.rounds`).
+
+A line also has the leased runs of the other jobs of its name (see `indexes.rounds`), except of
+those that allow overlap. So a returning customer's bill waits while the ended schedule's last run
+is running, but not while it sleeps or waits for a retry. The timers of a name are one series, so
+they share their whole line.
 
 The history is bounded, and has the nominal times that have no execution record. Consecutive times
 with the same outcome are merged into one entry. All-time totals are counted in `Recurrence`.
@@ -43,15 +47,9 @@ def waits(execution: Execution, level: int) -> bool:
     recurrence = execution.job.recurrence
     if recurrence is None or recurrence.allows_overlap:
         return False
-    if not shares_line(recurrence, level):
-        return len(recurrence.live) > 1 and _has_run_ahead(recurrence, execution, level)
-    return any(_has_run_ahead(job.recurrence, execution, level) for job in recurrence.rounds)
-
-
-def _has_run_ahead(recurrence: Recurrence | None, execution: Execution, level: int) -> bool:
-    if recurrence is None or recurrence.allows_overlap:
+    if len(recurrence.live) <= 1 and not shares_line(recurrence, level):
         return False
-    return any(is_ahead(other, execution, level) for other in recurrence.live.values())
+    return any(is_ahead(other, execution, level) for other in line_of(execution.job, level))
 
 
 def shares_line(recurrence: Recurrence, level: int) -> bool:
@@ -60,14 +58,28 @@ def shares_line(recurrence: Recurrence, level: int) -> bool:
     return len(recurrence.rounds) > 1 and level >= ROUNDS
 
 
-def line_of(recurrence: Recurrence, level: int) -> Iterable[Execution]:
+def is_in_series(job: Job) -> bool:
+    """Return whether a job is a timer that shares its whole line. A delete ends the series."""
+    timetable = job.timetable
+    return timetable is not None and timetable.is_timer and not job.is_deleted
+
+
+def line_of(job: Job, level: int) -> Iterable[Execution]:
     """Return the unfinished runs in the line of a job that does not allow overlap, unsorted."""
+    recurrence = job.recurrence
+    assert recurrence is not None
     if not shares_line(recurrence, level):
         return recurrence.live.values()
     line: list[Execution] = []
-    for job in recurrence.rounds:
-        if job.recurrence is not None and not job.recurrence.allows_overlap:
-            line += job.recurrence.live.values()
+    has_series = is_in_series(job)
+    for other in recurrence.rounds:
+        if other.recurrence is None or other.recurrence.allows_overlap:
+            continue
+        runs = other.recurrence.live.values()
+        if other is job or (has_series and is_in_series(other)):
+            line += runs
+        else:
+            line += [run for run in runs if run.state is not _SCHEDULED]
     return line
 
 
@@ -90,7 +102,7 @@ def first_in_line(job: Job, level: int) -> Execution | None:
     if recurrence is None or recurrence.allows_overlap:
         return None
     first: Execution | None = None
-    for one in line_of(recurrence, level):
+    for one in line_of(job, level):
         if first is None or is_ahead(one, first, level):
             first = one
     return first

@@ -149,6 +149,12 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return isinstance(rule, Interval) and rule.immediately
 
     @property
+    def is_timer(self) -> bool:
+        """Whether it lists a single time."""
+        rule = self.rules[0]
+        return len(self.rules) == 1 and isinstance(rule, At) and len(rule.times_ms) == 1
+
+    @property
     def begins_ms(self) -> int:
         """The lower bound of the rules' times, which is usually `start_ms`."""
         rule = self.rules[0]

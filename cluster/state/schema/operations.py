@@ -117,8 +117,8 @@ class CancelJobs(AdminOperation, frozen=True, tag=2):
     With `force` (level 10), neither their executions nor their children clean up. With `spared_ms`
     (level 18), a schedule's unfinished run of that nominal time goes on, as its last.
 
-    From level 22, the other jobs of a schedule's name are cancelled with its latest, and with
-    `whole_name` with any of them. `spared_job` says which has the spared run (0: the given one).
+    With `whole_name` (level 22), the other jobs of a schedule's name are cancelled too.
+    `spared_job` says which of them has the spared run (0: the given one).
     """
 
     ITEMS = "jobs"

@@ -147,7 +147,8 @@ class Driver:
         self._numbered += 1
         row = messages.OutboxRow(f"{self._numbered:016}", schedule=change)
         sent = await self.client.send_outbox_rows([row], seen_index=seen.applied_index)
-        self.job_id = (await self.client.find_schedules(of_task)).place.job_id
+        found = await self.client.find_schedules(of_task)
+        self.job_id = found.schedules[0].job_id if found.place.job_id else ""
         self._warnings = sent.results[0].warnings
         return sent.results[0].status == "accepted"
 
@@ -159,7 +160,12 @@ class Driver:
             await self._task.adelete_schedule("ann")
         else:
             with suppress(NotFound):
-                await self.client.cancel(self.job_id)
+                await self.client.cancel(self.job_id, whole_name=True)
+
+    async def delete_as_release_0_23(self):
+        found = await self.client.find_schedules(schedule_lookups.of_task(self._task, "ann"))
+        with suppress(NotFound):
+            await self.client.cancel(found.place.job_id or found.place.ended_job_id)
 
     async def has_job(self):
         with suppress(NotFound):

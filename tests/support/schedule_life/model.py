@@ -63,6 +63,7 @@ class Record:
     resumes_at: datetime | None = None
     successes: list[datetime] = field(default_factory=list)
     line: list[Run] = field(default_factory=list)
+    is_deleted: bool = False
 
     def times(self):
         """Yield the times that have not been handled, regardless of `max_runs`."""
@@ -104,6 +105,18 @@ class Record:
     def may_overlap(self):
         return self.definition.overlap == "allow"
 
+    @property
+    def is_in_series(self):
+        return self.definition.plan == TIMER and not self.is_deleted
+
+    def runs_before(self, other):
+        """Rule 6: return those of its runs that a record's runs may have to wait for."""
+        if self.may_overlap or other.may_overlap:
+            return []
+        if self is other or (self.is_in_series and other.is_in_series):
+            return self.line
+        return [run for run in self.line if run.is_running]
+
     def define(self, new, now):
         """Rule 1: only the definition changes. An interval keeps its anchor, unless it must."""
         start, was_monthly = new.start, self.definition.plan == "monthly"
@@ -128,15 +141,15 @@ class Record:
             run.is_stopping = True
         self.line = [x for x in self.line if x.is_running or not x.is_stopping]
 
-    def supersede(self, run):
-        spared = [x for x in self.line if x.keeps_place and (run.keeps_place or not x.began_with)]
-        self.stop([x for x in self.line if x not in spared])
+    def supersede(self, runs, run):
+        spared = [x for x in runs if x.keeps_place and (run.keeps_place or not x.began_with)]
+        self.stop([x for x in runs if x not in spared])
 
     def add(self, run):
         """Apply `overlap` to a run that is due."""
         overlap = self.definition.overlap
         if overlap == "cancel_running":
-            self.supersede(run)
+            self.supersede(self.line, run)
         elif not run.keeps_place:  # rule 5
             is_buffer_full = any(not x.keeps_place for x in self.line[1:])
             if (overlap == "skip" and self.line) or (overlap == "buffer_one" and is_buffer_full):
@@ -181,6 +194,11 @@ class Model:
     @property
     def has_job(self):
         return self.record is not None and self.record.has_job
+
+    @property
+    def has_earlier_runs(self):
+        """Whether an earlier round that has not been deleted has unfinished runs."""
+        return any(x.line and not x.is_deleted and x is not self.record for x in self.rounds)
 
     @property
     def running(self):
@@ -233,9 +251,9 @@ class Model:
         """Rule 6: the run of an earlier round never makes it skip, but can be superseded."""
         if record.definition.overlap == "cancel_running":
             for earlier in self.rounds:
-                if earlier is not record and earlier.line and not earlier.may_overlap:
+                if earlier is not record and (runs := earlier.runs_before(record)):
                     self.decided_by.append(6)
-                    earlier.supersede(run)
+                    earlier.supersede(runs, run)
         record.add(run)
 
     def delete(self, caller=None):
@@ -244,10 +262,19 @@ class Model:
             runs = [run for run in record.line if run is not caller]
             if runs and record is not self.record:
                 self.decided_by.append(6)
-            for run in record.line:
-                run.is_deleted = True
-            record.stop(runs)
-        self.record = None
+            self._cancel(record, runs)
+
+    def cancel(self):
+        """Rule 6: a cancel of the latest job leaves the runs of earlier rounds."""
+        self._cancel(self.record, self.record.line)
+
+    def _cancel(self, record, runs):
+        record.is_deleted = True
+        for run in record.line:
+            run.is_deleted = True
+        record.stop(runs)
+        if record is self.record:
+            self.record = None
 
     def trigger(self):
         self._add(self.record, Run(self.now, is_triggered=True))
@@ -311,15 +338,25 @@ class Model:
         record.handled, record.skips = max(record.handled, end), record.skips - skips
         return times[skips:]
 
-    def claim(self):
-        """Start the runs that may start, and return what each gets."""
+    def _first_in_line(self, record):
+        line = [run for other in self.rounds for run in other.runs_before(record)]
+        return min(line, key=lambda x: (not x.is_running, not x.retries_at, x.retries_at or x.time))
+
+    def claim(self, started_times):
+        """Start the runs that may start, and return what each gets.
+
+        Only one of the runs that are first in their lines starts. No rule says which, so the times
+        of the runs that the node has started decide that.
+        """
         waiting = {run: record for record in self.rounds for run in record.line}
         free = [run for run, record in waiting.items() if record.may_overlap]
-        line = [run for run in waiting if run not in free]
-        line.sort(key=lambda x: (not x.is_running, not x.retries_at, x.retries_at or x.time))
-        if len({waiting[run] for run in line}) > 1:  # rule 6: the rounds share one line
+        lined_up = [record for record in self.rounds if record.line and not record.may_overlap]
+        if len(lined_up) > 1:  # rule 6: the rounds wait for each other
             self.decided_by.append(6)
-        starting = [run for run in free + line[:1] if not run.is_running]
+        firsts = sorted(
+            map(self._first_in_line, lined_up), key=lambda x: x.time not in started_times
+        )
+        starting = [run for run in free + firsts[:1] if not run.is_running]
         for run in starting:
             record = waiting[run]
             previous = max((x for x in record.successes if x < run.time), default=None)

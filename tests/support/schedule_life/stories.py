@@ -75,6 +75,7 @@ def timer_story(seed):
             ("edit", "card", pick(range(9)), pick(WAYS)),
             ("wait", pick([1, 3, 9]), pick([True, False, False])),
             ("outage", pick([0, 0, 3])),
+            pick([("cancel",), ("delete_as_release_0_23",)]),
             pick([("pause", None), ("resume",), ("trigger",), ("compact",), ("deploy",)]),
         ]
         return pick(steps)
@@ -174,9 +175,23 @@ class Telling:
         return way if (can_update if way == "update" else self.model.kind == "task") else "put"
 
     async def delete(self, way):
-        if self.model.record:
+        if self.model.record or (self.model.kind == "task" and self.model.has_earlier_runs):
             self.model.delete(self._caller)
             await self.driver.delete(self._possible(way))
+
+    async def delete_as_release_0_23(self):
+        """Without earlier runs it is a cancel, which spares a run that has deleted the name."""
+        if self.model.kind == "task" and self.model.record:
+            if self.model.has_earlier_runs:
+                self.model.delete()
+            else:
+                self.model.cancel()
+            await self.driver.delete_as_release_0_23()
+
+    async def cancel(self):
+        if self.model.has_job and self.model.kind != "declared":
+            self.model.cancel()
+            await self.client.cancel(self.driver.job_id)
 
     async def wait(self, days, has_workers):
         """Workers come at least once between two times of any plan."""
@@ -198,8 +213,8 @@ class Telling:
 
     async def claim(self):
         """A worker has a free slot, whatever is running."""
-        runs = self.model.claim()
-        self._compare("runs", await self.driver.claim(), runs)
+        runs = await self.driver.claim()
+        self._compare("runs", runs, self.model.claim([time for time, *_ in runs]))
         return runs
 
     async def report(self, outcome):

@@ -39,7 +39,7 @@ from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.model.sizes import Usage, add_usage, new_job_bytes
-from timeball.cluster.state.schema import bounds, operations
+from timeball.cluster.state.schema import bounds, feature_levels, operations
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
@@ -95,7 +95,11 @@ class Reconciler:
         owned = await self._owned(request.prune, len(request.jobs))
         removed, cursor = schedule_rules.select_removals(request, owned)
         if not request.dry_run:
-            await self._propose([operations.CancelJobs([int(each.job_id)]) for each in removed])
+            has_rounds = self._call.services.state.level >= feature_levels.ROUNDS
+            deletes = [
+                operations.CancelJobs([int(each.job_id)], whole_name=has_rounds) for each in removed
+            ]
+            await self._propose(deletes)
         return messages.SchedulesApplied(results, written, removed, cursor)
 
     async def _plan_with_task(self, named: messages.NamedJob) -> Put:

@@ -7,8 +7,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from support.fixtures import set_release
-from timeball import App, Every, Retry, current_execution
-from timeball.client import At, Client, Conflict, Worker
+from timeball import App, Every, Retry, RetryLater, current_execution
+from timeball.client import At, Client, Conflict, InvalidRequest, Worker
+from timeball.client.tasks import schedule_lookups
 from timeball.client.testing import SyncVirtualCluster, VirtualCluster
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import feature_levels
@@ -135,11 +136,18 @@ async def test_replayed_dead_letter_waits_for_the_run_of_a_later_round(cluster):
     assert log[:4] == ["flaky begins", "second begins", "second ends", "flaky begins"]
 
 
-async def test_cancel_of_the_latest_job_is_a_delete(cluster):
+@pytest.mark.parametrize("delay", [MINUTE, DAY], ids=["due", "ahead"])
+async def test_cancel_of_the_id_from_a_lookup_is_a_delete(cluster, delay):
+    """That is all that `delete_schedule` of release 0.23 sends."""
     await put_due(cluster, "first")
-    second = await put_due(cluster, "second")
-    await cluster.client().cancel(second.job_id)
-    await work(cluster, HOUR)
+    second = await remind.aput_schedule("ann", At(cluster.now + delay), "second")
+    await cluster.advance(minutes=2)
+    client = cluster.client()
+    place = (await client.find_schedules(schedule_lookups.of_task(remind, "ann"))).place
+    found_id = place.job_id or place.ended_job_id
+    assert (await client.job(found_id)).job_id == second.job_id
+    await client.cancel(found_id)
+    await work(cluster, 2 * DAY)
     assert log == []
 
 
@@ -188,6 +196,144 @@ async def test_poll_puts_its_own_next_time_until_it_is_deleted(cluster):
         await cluster.advance(hours=1)
     assert log == list(range(count))
     assert count > 20
+
+
+async def test_poll_that_first_puts_its_next_time_outlasts_one_slow_run(cluster):
+    polled = []
+
+    @App("shop").task
+    async def poll(number: int) -> None:
+        if number < 5:
+            await poll.aput_schedule(
+                "feed", At(current_execution().scheduled_at + MINUTE), number + 1
+            )
+        polled.append(number)
+        if number == 1:
+            await asyncio.sleep(150)
+
+    async with Worker(cluster.client(), tasks=[poll]):
+        await poll.aput_schedule("feed", At(START + MINUTE), 0)
+        await cluster.advance(hours=1)
+    assert polled == [0, 1, 2, 3, 4, 5]
+
+
+async def test_sign_up_after_until_is_billed_at_once_while_the_last_bill_retries(cluster):
+    billed = []
+
+    @App("shop").task(retry=Retry(max_attempts=3))
+    async def bill(card: str) -> None:
+        if card == "expired":
+            raise RetryLater(7 * DAY)
+        billed.append(cluster.now.day)
+
+    async with Worker(cluster.client(), tasks=[bill]):
+        ending = Every(months=1, immediately=True, until=START + 2 * DAY)
+        await bill.aput_schedule("ann", ending, "expired")
+        await cluster.advance(days=3)
+        await bill.aput_schedule("ann", Every(months=1, immediately=True), "new")
+        await cluster.advance(days=20)
+    assert billed == [4]
+
+
+async def test_sign_up_after_a_run_has_deleted_its_schedule_gets_every_bill(cluster):
+    billed = []
+
+    @App("shop").task
+    async def bill(plan: str) -> None:
+        if plan == "lapsed":
+            await bill.adelete_schedule("ann")
+            await current_execution().sleep("before the last mail", 20 * DAY)
+        else:
+            billed.append(cluster.now.day)
+
+    weekly = Every(7 * DAY, immediately=True)
+    async with Worker(cluster.client(), tasks=[bill]):
+        await bill.aput_schedule("ann", weekly, "lapsed")
+        await cluster.advance(days=2)
+        await bill.aput_schedule("ann", weekly, "pro")
+        await cluster.advance(days=25)
+    assert billed == [3, 10, 17, 24]
+
+
+async def test_cancel_of_the_next_timer_by_its_id_spares_the_running_one(cluster):
+    sent = []
+
+    @App("shop").task
+    async def remind(text: str) -> None:
+        await asyncio.sleep(60)
+        sent.append(text)
+
+    client = cluster.client()
+    async with Worker(client, tasks=[remind]):
+        await remind.aput_schedule("ann", At(START + MINUTE), "first")
+        await cluster.advance(seconds=70)
+        second = await remind.aput_schedule("ann", At(START + DAY), "second")
+        await client.cancel(second.job_id)
+        await cluster.advance(days=2)
+    assert sent == ["first"]
+
+
+@pytest.mark.parametrize("deletes", [False, True])
+async def test_timer_waits_for_the_retry_of_an_earlier_one_unless_that_is_deleted(cluster, deletes):
+    @App("shop").task
+    async def call(text: str) -> None:
+        if text == "first" and current_execution().attempt == 1:
+            if deletes:
+                await call.adelete_schedule("ann")
+            raise RetryLater(HOUR)
+        log.append(text)
+
+    async with Worker(cluster.client(), tasks=[call]):
+        for text in ("first", "second"):
+            await call.aput_schedule("ann", At(cluster.now + MINUTE), text)
+            await cluster.advance(minutes=2)
+        await cluster.advance(hours=2)
+    assert log == (["second", "first"] if deletes else ["first", "second"])
+
+
+async def test_retry_of_an_ended_schedule_waits_while_the_new_round_runs(cluster):
+    async with Worker(cluster.client(), tasks=[remind]):
+        await remind.aput_schedule("ann", Every(DAY, immediately=True, max_runs=1), "flaky")
+        await cluster.advance(minutes=1)
+        await remind.aput_schedule("ann", Every(DAY, immediately=True), "new", 90)
+        await cluster.advance(hours=2)
+    assert log == ["flaky begins", "new begins", "new ends", "flaky begins", "flaky ends"]
+
+
+async def test_new_round_starts_when_the_running_run_of_the_old_one_goes_to_sleep(cluster):
+    @App("shop").task(deadline=2 * DAY)
+    async def bill(plan: str) -> None:
+        log.append(plan)
+        if plan == "old":
+            await asyncio.sleep(600)
+            await current_execution().sleep("before the last mail", DAY)
+
+    async with Worker(cluster.client(), tasks=[bill]):
+        await bill.aput_schedule("ann", Every(DAY, immediately=True, max_runs=1), "old")
+        await cluster.advance(minutes=1)
+        hurried = bill.with_options(deadline=MINUTE)
+        await hurried.aput_schedule("ann", Every(DAY, immediately=True), "new")
+        await cluster.advance(minutes=8)
+        assert log == ["old"]
+        await cluster.advance(minutes=2)
+        assert log == ["old", "new"]
+
+
+async def test_past_timer_is_accepted_only_during_a_run_and_after_its_time(cluster):
+    async with Worker(cluster.client(), tasks=[remind]):
+        await put_due(cluster, "first", 10)
+        await cluster.advance(minutes=5)
+        with pytest.raises(InvalidRequest, match="no future run time"):
+            await remind.aput_schedule("ann", At(START), "too early")
+        # A client of release 0.23 does not say that the put comes from the run.
+        for status in ("created", "unchanged"):
+            put = await remind.aput_schedule("ann", At(START + 2 * MINUTE), "second")
+            assert put.status == status
+            await cluster.advance(seconds=1)
+        await cluster.advance(hours=1)
+        with pytest.raises(InvalidRequest, match="no future run time"):
+            await remind.aput_schedule("ann", At(START + 3 * MINUTE), "too late")
+    assert log == ["first begins", "first ends", "second begins", "second ends"]
 
 
 async def test_run_that_deletes_its_own_timer_finishes_and_ends_the_later_rounds(cluster):

@@ -5,7 +5,7 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from timeball.client import App, Every, InvalidRequest, NotFound
+from timeball.client import App, At, Every, InvalidRequest, NotFound, messages
 from timeball.client.api.sync_client import run_sync
 from timeball.client.cli.declarations import Deploy
 from timeball.client.outbox import adapters
@@ -46,6 +46,22 @@ def test_last_of_several_pending_changes_wins(shop, numbers, checked):
         change(shop, number, checked=checked)
     shop.outbox.relay()
     assert (argument(shop), set(shop.states())) == (numbers[-1], {"done"})
+
+
+def test_past_timer_of_a_late_run_is_accepted_after_that_run_has_ended(shop, monkeypatch):
+    first = shop.cluster.now + timedelta(minutes=1)
+    shop.send.put_schedule("ann", At(first), 1)
+    shop.cluster.advance(minutes=5)
+    (run,) = shop.client.claim(worker="w", queue="mail").executions
+    monkeypatch.setattr(schedules, "_caller", lambda: run.execution_id)
+    job = schedules._job(shop.send, At(first + timedelta(minutes=1)), (2,), {})
+    seen = run_sync(schedules._find(shop.client.stepped, shop.send, "ann", job["schedule"]))
+    with shop.connection:
+        run_sync(schedules._write(adapters.borrow(shop.connection), shop.send, "ann", job, seen))
+    shop.client.complete([messages.Success(run.execution_id, run.token)])
+    shop.outbox.relay()
+    (second,) = shop.client.claim(worker="w", queue="mail", wait_ms=1_000).executions
+    assert second.payload["args"]["number"] == 2
 
 
 def test_repeated_send_does_not_revive_a_deleted_schedule(shop):
