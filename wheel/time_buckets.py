@@ -208,6 +208,7 @@ class TimeBuckets(Generic[T]):
         The groups are not copied, so a large backlog can be counted without a look at its items.
         Read them before the next change.
         """
+        # The archive samples the backlog with this on the event loop, which a copy would stall.
         end = time_ms // self._width_ms
         found: list[Collection[T]] = []
         for span_number in sorted(self._span_numbers_upto(end >> _SPAN_BITS)):

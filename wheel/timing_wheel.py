@@ -145,6 +145,8 @@ class TimingWheel(Generic[T]):
 
         The result is a view: read it before changing the wheel.
         """
+        # The scheduler looks at upcoming executions to lease them ahead. Those that no claim takes
+        # must keep their timers and their order.
         group = self._groups.get(due_ms)
         return () if group is None else group.values()
 
@@ -189,6 +191,7 @@ class TimingWheel(Generic[T]):
         while len(fired) < limit:
             if self._cascading:
                 moves_left -= self._cascade(moves_left)
+                # A set has no order, so a group that has yet to move may be the earliest.
                 if self._cascading:
                     break
             level, start = self._earliest()
@@ -246,6 +249,7 @@ class TimingWheel(Generic[T]):
             shift, mask, first = _PLACES[bits]
             number = first + (due_ms >> shift & mask)
             self._occupied |= 1 << number
+            # A slot of level 0 is a single due time, so its bit says all and it needs no set.
             if first:
                 self._slots.setdefault(number, set()).add(due_ms)
 
@@ -317,6 +321,7 @@ class TimingWheel(Generic[T]):
             fired += self._pop_first(due_ms, group, count)
             return False
         fired += group.values()
+        # `_latest` may still refer to this group, and only its emptiness shows that it is removed.
         group.clear()
         del self._groups[due_ms]
         if due_ms == self._draining_ms:
@@ -332,6 +337,8 @@ class TimingWheel(Generic[T]):
             if due_ms == self._draining_ms:
                 timers = list(islice(self._draining, count - len(first)))
             if not timers:
+                # A dict's iterator steps over deleted entries, so a new one for each step would
+                # take quadratic time. The copy stays valid while timers are inserted and cancelled.
                 self._draining = iter(list(group))
                 self._draining_ms = due_ms
             first += [group.pop(timer) for timer in timers if timer in group]
@@ -339,6 +346,7 @@ class TimingWheel(Generic[T]):
 
     def _sweep_late(self) -> None:
         """Drop stale numbers from the late heap once they are the majority."""
+        # `cancel` leaves its due time in the heap, because removal from the middle costs O(n).
         if len(self._late) > 2 * len(self._groups) + _STALE_ENTRIES_ALLOWED:
             self._late = sorted({due_ms for due_ms in self._late if due_ms in self._groups})
 

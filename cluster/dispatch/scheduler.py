@@ -85,6 +85,7 @@ class Scheduler(SchedulerHooks):
         self._settings = context.settings
         self._instruments = context.instruments
         self._failed = context.failed
+        # A wheel accepts no negative start time.
         self._wheel: TimingWheel[Execution] = TimingWheel(max(self.now_ms(), 0))
         self._places: dict[Execution, Timer | None] = {}
         """The loaded executions, each with its timer while it is in the wheel."""
@@ -155,6 +156,8 @@ class Scheduler(SchedulerHooks):
     @property
     def is_loading(self) -> bool:
         """Whether due executions may still be missing from the ready queues."""
+        # The API delays its count of a queue's work meanwhile: one that is too low would stop
+        # workers.
         return bool(self._to_load or self._to_refile) or self._firing_to_ms is not None
 
     def count_items(self) -> int:
@@ -166,6 +169,7 @@ class Scheduler(SchedulerHooks):
 
     def start(self) -> None:
         """Rebuild from the state in bounded steps: leases first, then work that is due soon."""
+        # The rosters come first, because they decide under what a loaded execution is filed.
         self.rosters.reload()
         # A copy, because entries are applied between the steps.
         self._to_load.append(iter(list(self._state.leased.values())))
@@ -441,6 +445,8 @@ class Scheduler(SchedulerHooks):
 
     def withhold(self, executions: Sequence[Execution]) -> list[Execution]:
         """Keep scheduled executions from claims until `unbind`. Returns those that no claim has."""
+        # Callers are about to move these, and a worker of the old queue must not get one
+        # afterwards.
         free = [one for one in executions if one not in self._places or self._remove(one)]
         for execution in free:
             self._places[execution] = None

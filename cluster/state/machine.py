@@ -245,6 +245,7 @@ def _raise_level(store: Store, operation: operations.RaiseLevel) -> bool:
 
 
 def _start_features(store: Store) -> None:
+    # This runs at every new leader and every raise of the level, so a hook must be safe to repeat.
     for feature in FEATURES:
         if feature.on_start is not None:
             feature.on_start(store)
@@ -479,6 +480,8 @@ class StateMachine(StateReader):
 
     def reuses_key(self, new: NewJob) -> bool:
         """Return whether a different request holds this job's idempotency key."""
+        # The API normalises a task's arguments, but an older node has stored a call as it was
+        # spelled. On a conflict, the API tries that spelling, so that a repeat is not refused.
         holder = jobs.holder_of_key(self._store, new) if new.idempotency_key else None
         return holder is not None and holder.fingerprint != short_fingerprint(new.fingerprint)
 
@@ -528,6 +531,7 @@ class StateMachine(StateReader):
 
     def is_source_of(self, dump: writer.SnapshotWriter) -> bool:
         """Return whether a snapshot is still readable: no other state was loaded since it began."""
+        # Backups and digests yield between chunks, and the leader's snapshot may arrive meanwhile.
         return dump.reads(self._store)
 
     def load(self, chunks: Iterable[bytes]) -> None:
@@ -549,6 +553,7 @@ class StateMachine(StateReader):
     def _replace_store(self, store: Store) -> Store:
         """Switch to another store and return the previous one."""
         previous = self._store
+        # The reader's public attributes refer to parts of the store, so they are all bound again.
         self._expose(store)
         self.halted = None  # nothing remains of the state that may have diverged
         return previous

@@ -282,6 +282,8 @@ class HeldResponses:
 
     def take_all(self) -> list[Waiter]:
         """Remove and return every claim, regardless of its due time."""
+        # The term has ended. The leases stay in the log, and the next leader delivers them when the
+        # worker repeats its request id.
         return [waiter for waiter, _ in self.due(max(self._dues_ms, default=0))]
 
 
@@ -467,6 +469,8 @@ class LeaseAhead:
             self.sole.keep_last(queue, self._timers.monotonic_ms())
             for lease in leases:
                 self._leases.release_undelivered(lease.execution, lease.token)
+            # The claim is answered now, so its entry in `held` must deliver nothing at the due
+            # time.
             leases.clear()  # `held` has the same list
             return waiter
         return None
@@ -476,6 +480,7 @@ class LeaseAhead:
 
         To its user such a job was not due yet, so it must not start although it has a lease.
         """
+        # The state refuses claims during a pause, but these were granted before it began.
         if self._state.cluster_paused_ms:
             for lease in leases:
                 self._leases.release_undelivered(lease.execution, lease.token)

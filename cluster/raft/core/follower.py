@@ -132,6 +132,7 @@ class Follower:
         engine.follow(peer)
         engine.known_commit_index = max(engine.known_commit_index, message.commit_index)
         # A leader of a release without strong reads sends no rounds.
+        # It would close the connection on a read request, so this node must not send it one.
         engine.read_waiters.leader_answers = message.round > 0
         if engine.space.full:
             # Every log agrees at index 0, so this refusal only says that the node is alive. Silence
@@ -203,6 +204,8 @@ class Follower:
         pending.round = max(pending.round, round_number)
         if self._engine.storage.unsynced:
             self._engine.journal_sync.sync_soon()
+            # Even a heartbeat's reply waits for the sync, so a slow disk would look like a dead
+            # node.
             if self._engine.journal_sync.is_slow:
                 self._reassure(leader)
         else:
@@ -316,6 +319,8 @@ class Follower:
                 if self._already_has(message) or engine.leadership is not None:
                     self._end_installation()  # the snapshot is no longer needed
                     return
+                # The install deletes the journal segment by segment. With the high-water mark still
+                # set, a crash midway would look like lost entries, and the node would not start.
                 # This write is the last step that may raise DiskFull, so it precedes any change.
                 storage.clear_mark()
                 remains = loading.finish()
@@ -341,6 +346,7 @@ class Follower:
 
     async def _yield_to_loop(self) -> None:
         await asyncio.sleep(0)
+        # The node may have halted meanwhile, and must then touch no file.
         self._engine.cancel_if_halted()
 
     def abandon(self) -> None:

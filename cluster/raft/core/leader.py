@@ -203,6 +203,7 @@ class Leadership:
             raise Halted(str(corruption)) from corruption
         _logger.error("node %s: %s; replacing it with a snapshot", engine.name, corruption)
         engine.log.forget_to(index)
+        # Without `again`, none would be taken if a snapshot of the applied index exists already.
         engine.snapshotter.begin(again=True)
 
     def _entries_from(self, start: int, max_bytes: int) -> tuple[Append, int]:
@@ -299,6 +300,7 @@ class Leadership:
 
     def beat_all(self) -> None:
         """Send a heartbeat to every follower, so that each replies."""
+        # A strong read and a change of the members need replies that are newer than their request.
         now = self._engine.clock()
         for peer, progress in self._progress.items():
             self._beat(peer, progress, now)
@@ -344,6 +346,7 @@ class Leadership:
     # Receiving.
 
     def connected(self, peer: str) -> None:
+        # The peer may have restarted with less of the log or another release, so it is probed anew.
         if peer in self._progress:
             self._progress[peer].restart(self._engine.last_index + 1)
             self._advance(peer)
@@ -377,6 +380,8 @@ class Leadership:
         if not self._recognise(progress, reply):
             return
         progress.last_response = engine.clock()
+        # The cluster's feature level rises only to what every node reports. A non-voter is promoted
+        # only once it has copied the history.
         progress.level = reply.level
         progress.has_history = reply.has_history
         progress.has_space = reply.has_space
@@ -418,6 +423,7 @@ class Leadership:
         engine = self._engine
         if not progress.recognise(reply.incarnation, reply.votes, engine.last_index + 1):
             return False
+        # A successor needs the whole log, so a further entry would delay the handover.
         if not progress.votes and progress.join_index is None and not engine.handing_over:
             progress.join_index = self.append(b"")
         return True
@@ -484,6 +490,7 @@ class Leadership:
 
     def hurry_notice(self) -> None:
         """Send a scheduled notice in the next loop iteration, unless an entry comes first."""
+        # Group commit asks for this after a lone write, whose client may be waiting at a follower.
         if self._notice is not None:
             self._notice.cancel()
             self._notice = self._engine.loop.call_soon(

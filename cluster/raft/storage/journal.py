@@ -251,6 +251,8 @@ def intact_records(raw: bytes, first_index: int, wanted: int) -> tuple[list[Entr
 
     Also return whether only the segment's zeros follow them. Damage before `wanted` is skipped.
     """
+    # This serves the backup of a node that cannot start (`IntactLog`). A snapshot or an earlier
+    # segment has supplied the entries before `wanted`, so damage among them loses nothing.
     entries = []
     offset = _SEGMENT.size
     index = first_index
@@ -394,6 +396,8 @@ class Journal:
         last_write = _encode_batch(last_batch)
         if not last_batch:
             last_write = encode_segment_header(segment.first_index, log.last_term)
+        # After an interrupted truncation, not even the margin of zeros is known to have durable
+        # space.
         file.rewrite_end(last_write, zeros=0 if being_cut else MARGIN)
 
     def _open_segment(self, path: Path) -> _Segment:
@@ -502,6 +506,8 @@ class Journal:
     @property
     def corrupted(self) -> bool:
         """Whether any segment has a record that could not be read back."""
+        # Storage then keeps no entries for its previous snapshot or for a lagging follower, so that
+        # the next snapshot frees the segment.
         return any(segment.corrupted for segment in self._segments)
 
     def read(self, index: int, max_entries: int, max_bytes: int) -> list[Entry]:
@@ -544,6 +550,7 @@ class Journal:
 
     def reserve(self) -> None:
         """Preallocate one more step. Raises DiskFull if there is no space."""
+        # `Storage.probe` tests with this real write whether the disk has space.
         self._segments[-1].file.reserve(self._step_bytes)
 
     def truncate_from(self, index: int, term_before: int) -> None:
@@ -572,6 +579,7 @@ class Journal:
 
     def bytes_after(self, index: int) -> int:
         """The size of the segments that hold the entries above `index`."""
+        # The leader bounds with this how much log it keeps for a follower that is catching up.
         total = 0
         for segment in reversed(self._segments):
             total += segment.end

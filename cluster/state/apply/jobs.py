@@ -457,6 +457,8 @@ def shared_policy(store: Store, retry: RetryPolicy | None) -> RetryPolicy | None
     """Return the interned instance of a retry policy; None if the policy is invalid."""
     if retry is None or retry == DEFAULT_POLICY:
         return DEFAULT_POLICY
+    # Only valid policies are interned, so a hit needs no check. The table may differ between nodes,
+    # and must not affect the result.
     known = store.policies.get(retry)
     if known is None and is_valid_policy(retry):
         known = store.share_policy(retry)
@@ -507,6 +509,7 @@ def _is_valid(store: Store, fields: _Fields, settings: _Settings) -> bool:
 
 def cancel_job(store: Store, job_id: int, force: bool = False, why: str = "") -> CancelStatus:
     """Cancel a job's executions. `force` skips their clean-ups, also of a cancelled job."""
+    # A job outside the queues of the caller's API key is not found either.
     job = store.job_to_change(job_id)
     if job is None:
         return CancelStatus.UNKNOWN
@@ -519,12 +522,14 @@ def cancel_job(store: Store, job_id: int, force: bool = False, why: str = "") ->
     elif not force:  # it is cancelled already, and a repeat must not cut its clean-ups short
         return _cancel_status(store, job)
     for execution in store.executions_of(job):
+        # A snapshot that is being written must copy the execution before it changes.
         store.will_change(execution)
         if execution.state not in TERMINAL:
             cancellation.cancel(store, execution, why, force=force)
         elif force and execution.state is ExecutionState.CANCELLED and execution.table is not None:
             # It has ended, but its children may still be cleaning up.
             endings.skip_cleanups_of_children(store, execution.table)
+    # A key that is held until the job ends stays held while an execution is still stopping.
     free_key_if_idle(store, job)
     return _cancel_status(store, job)
 

@@ -174,6 +174,8 @@ def _lease(
     reserve: bool,
 ) -> bool:
     """Grant one lease, or return False. The leader reschedules an execution that is refused."""
+    # This lookup lets a snapshot in progress copy the record first, and hides an execution outside
+    # the queues of the caller's API key.
     execution = store.execution_to_change(job_id, nominal_ms)
     now_ms = store.log_time_ms
     # An earlier operation may have ended or leased it. A second lease would let two workers run it.
@@ -472,6 +474,8 @@ def _time_out(store: Store, item: Failure) -> ItemResult:
     if item.output:
         _keep_output(execution, item.output)
     if attempt.outcome is _OPEN and not item.running:
+        # A lost call of a batch uses no attempt, as another job may be to blame. Closing the
+        # attempt first would shrink the batch size by which that is judged.
         refund_if_shared(execution)
         _close_attempt(store, execution, Outcome.TIMED_OUT, item.started_ms)
         store.counters.expired += 1
@@ -541,6 +545,7 @@ def _release(store: Store, job_id: int, nominal_ms: int, token: int, unstarted: 
 
 def release_unstarted(store: Store, execution: Execution, due_ms: int = 0) -> None:
     """Release a lease whose handler has not run. It keeps no share of a limit, and no version."""
+    # This comes before the release, because only a lease that is still held gets its cost back.
     give_back(store, execution)
     pins.undo(store, execution)
     _release_attempt(store, execution, due_ms)
@@ -656,6 +661,7 @@ def _retry_or_die(
         execution.reason = reason
         finish(store, execution, event, ExecutionState.DEAD)
         store.counters.died += 1
+        # This pauses a schedule that has `pause_on_failure`.
         died(store, execution)
     else:
         if retry_after_ms < 0:
@@ -666,6 +672,8 @@ def _retry_or_die(
         was_leased = execution.state is not _SCHEDULED
         due_ms = min(store.log_time_ms + delay_ms, bounds.MAX_TIME_MS)
         reschedule(store, execution, event, due_ms)
+        # A report cannot be refused, and its error and output can be far larger than the job. So
+        # they are cut down if memory is short.
         shed_details(store, execution)
         if was_leased and execution.state is _SCHEDULED:  # or it would expire before its retry
             store.counters.retried += 1
