@@ -73,6 +73,8 @@ async def work(setup: WorkerSetup) -> None:
     worker = Worker(urls=setup.urls, name=setup.name, lease_ms=setup.lease_ms)
     worker.serve_tasks([shop.fulfil, shop.ship, relayed])
     worker.serve(numbered_jobs.QUEUE, _history_job).serve(HOARD, _hoard)
+    # The round's notification rule creates jobs in `NOTIFICATION_QUEUE`. They only need to finish:
+    # the round waits for empty queues, and the audit then reads their payloads from the history.
     for queue in (ITEMS, LIMITED, NOTIFICATION_QUEUE):
         worker.serve(queue, _item)
     # The audit checks each order against the events that the shop's tasks record.

@@ -417,6 +417,8 @@ class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):
         # Without this, a node does not give a worker values that are in the object store.
         prefer = messages.PREFER_STORED
         if any(isinstance(getattr(item, "watch", None), PauseHeedingWatch) for item in items):
+            # This is no field of the watch, because an older node ignores an unknown preference,
+            # but rejects an unknown field in the body.
             prefer += ", pause=heed"
         with needing_durable_tasks():
             while len(results) < len(items):  # a response may cover only the start of its batch

@@ -353,6 +353,7 @@ class ExecutionCalls(StoreCalls):
         """Sleep between two polls, but not beyond the wait's end. A freeze moves that end."""
         pause_ms = max(0, min(pause_ms, limit.by_ms - now_ms()))
         began_ms = now_ms()
+        # A test's cluster runs whole jobs during a pause, and they must not inherit this deadline.
         await call_deadline.hidden_from(self._pause(pause_ms))
         took_ms = now_ms() - began_ms
         limit.excuse(took_ms, frozen_ms(took_ms, pause_ms))

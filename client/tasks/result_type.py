@@ -68,6 +68,7 @@ class ResultType:
         self._function = function
         self.task = task
         self.is_checked = is_checked
+        # The task tests each result against this set itself, which saves most jobs a call.
         self.simple_types: frozenset[type] = frozenset({type(None)})
         """The types of results that need no `encode`; known once one has been encoded."""
         _defined[next(_numbers)] = self

@@ -30,8 +30,10 @@ from timeball.client.tasks.envelope import envelope_of
 class UnknownTask(Exception):
     """The worker has no task with the name in the payload.
 
-    A worker gets such a job only if it was created before all nodes ran release 0.4.0. The attempt
-    fails and is retried by the retry policy, because a newer worker may have the task.
+    A worker normally gets only the jobs of its own tasks. It may get another if it has too many
+    tasks to name in a claim, if the job's task name is too long for a claim, or if the job was
+    created before all nodes ran release 0.4.0. The attempt fails and is retried by the retry
+    policy, because a newer worker may have the task.
     """
 
 

@@ -446,11 +446,14 @@ class LeaseKeeper:
             self.lose(lease, f"the heartbeat returned {response.verdict!r}")
             return
         lease.extend(sent_ms, response.lease_remaining_ms)
+        # A durable run reads `paused_ms`, to suspend before its next checkpoint.
         if response.paused:
             lease.paused_ms = self.now_ms()
         elif lease.paused_ms is not None and sent_ms > lease.paused_ms:
             # A heartbeat that was sent before the pause became known cannot show that it is over.
             lease.paused_ms = None
+        # While a handler may still store its running checkpoints, the verdict stays "extended",
+        # and only `cleans_up` shows that its job was cancelled.
         if response.verdict == "cancel_requested" or response.cleans_up:
             self.cancel_token(lease.delivery.token, response.cleans_up, response.overdue)
         elif response.wanted:

@@ -312,6 +312,8 @@ class Reporter:
             " and is not retried" if failure.non_retryable and has_attempts else "",
             text,
             exc_info=exc_info,
+            # This mark makes the Sentry integration skip the record, as it sends only final
+            # failures. The console may also shorten the traceback, which the cluster stores.
             extra=STORED,
         )
 
@@ -367,6 +369,7 @@ class Reporter:
         self.free_values([lease])
 
     def _acknowledged(self) -> None:
+        # A fetcher waits for this while `allows_claims` is False, and so does a stopping worker.
         waiters = self._waiters
         self._waiters = {}  # first, because a callback may register again
         for callback in waiters:
@@ -447,6 +450,7 @@ class Reporter:
             self._large_results.difference_update(leases)
         if isinstance(responses, TimeballError) and not isinstance(responses, ACCESS_ERRORS):
             # This one report is invalid. A failure stores the reason, which an expiry would not.
+            # It is alone in `leases`, because the queue halves a rejected batch down to one report.
             kind = ResultNotStored if leases[0].context.follow_ups is None else FollowUpsRefused
             self.fail(leases[0], kind(f"the cluster rejected it ({responses})"))
         elif isinstance(responses, TimeballError) or not any(map(_refusal, responses)):

@@ -104,6 +104,7 @@ class HandlerRunner:
     def close(self) -> None:
         """Cancel the tasks, kill the processes and end the idle threads."""
         self._closed = True
+        # Threads take leases from the buffer themselves, and would otherwise go on starting jobs.
         self.slots.buffer.clear()
         for lease in list(self.slots.running):
             lease.context.stop()

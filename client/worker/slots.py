@@ -209,6 +209,7 @@ class Slots:
         lease.started = True
         lease.context.worker_access = self._env.access
         lease.started_wall_ms = self._env.wall_clock_ms()
+        # A *reserved* lease is a prefetched one, whose attempt the cluster has not seen start.
         if lease.reserved and lease.delivery.timeout_ms:
             # Its time in the buffer does not count. A heartbeat tells the cluster of the start.
             lease.start_timeout(now_ms)

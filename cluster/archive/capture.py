@@ -98,7 +98,10 @@ class Capture:
         self._steps_by_job = workflows.steps_by_job
         self._has_steps = bool(workflows.steps_by_job)
         self.deleted_runs: dict[Execution, RunDetails] = {}
-        """The details of executions that their recurring jobs may no longer have."""
+        """The details of executions that their recurring jobs may no longer have.
+
+        Retention may delete a run in the entry that ends it, before this class sees the entry.
+        """
         self._events: EventBatch | None = None
         self._ended_steps: dict[int, tuple[int, str]] | None = None
 
@@ -132,6 +135,8 @@ class Capture:
         template.uses += 1
         if template.uses == FREQUENT:
             template.learn(self._row_of(execution))
+        # Learning fails if one of the row's values looks like a *hole*, the marker for a value to
+        # fill in. It is tried only once, so that shape then stays in ordinary rows.
         if not template.parts:
             return False
         packer = self._packer
@@ -154,6 +159,7 @@ class Capture:
 
     def rewound(self) -> None:
         """Record that the entry has set log time back."""
+        # Only a repair does that. This row makes the archive correct the times of earlier rows.
         self._add((self._position, rows.REWOUND, 0, 0, self._time_ms), _REMOVAL_BYTES)
 
     def removals(self, events: EventBatch) -> set[tuple[int, int]]:
@@ -290,6 +296,7 @@ class Capture:
 
     def expect_steps(self, events: EventBatch) -> None:
         """Note that steps of workflows may have ended in the entry that has these events."""
+        # `steps_by_job` may be empty by now, because a job that retention deletes is taken out.
         self._has_steps = True
         self._events = events
 

@@ -53,9 +53,16 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
     sensitive: SensitiveNames = msgspec.field(default_factory=dict)
     """The arguments that `content` must not match, even if a payload does not list them."""
     reveals: bool = False
-    """Whether `content` matches sensitive arguments too. No index has those."""
+    """Whether `content` matches sensitive arguments too. No index has those.
+
+    An erase sets this, and only an admin may ask for one.
+    """
     quotes: tuple[bytes, ...] = ()
-    """The payload contains one of these. The archive also accepts them elsewhere in a record."""
+    """The payload contains one of these. The archive also accepts them elsewhere in a record.
+
+    An erase uses this to find the reactions and notifications that quote an erased job's id. The
+    archive searches the bytes of a record without decoding it, so it cannot tell where they match.
+    """
     from_ms: int = 0
     """The earliest time of finishing, inclusive."""
     before_ms: int = END_MS
@@ -163,6 +170,7 @@ class Series(msgspec.Struct, frozen=True):
     buckets: list[Bucket]
     """One per step, oldest first, including empty ones."""
     backlog_is_partial: bool = False
+    """Whether this queue lacks samples because only the 100 fullest queues are sampled."""
 
 
 class Statistics(msgspec.Struct, frozen=True, tag=True):

@@ -50,6 +50,7 @@ class CompletionWaiters(_Limited):
     (workflow, _WHOLE)                        the workflow ends
     """
 
+    # The stream endpoint keeps these counts, and limits its readers by them, not by `has_capacity`.
     readers = sending = 0
     """How many clients are reading a stream, and how many of those are being sent items."""
 
@@ -110,6 +111,7 @@ class CompletionWaiters(_Limited):
 
     async def wait_for_items(self, execution: Execution, seconds: float) -> None:
         """Return when the execution's streams may have changed or ended, or after `seconds`."""
+        # Unlike `wait`, this needs no test: its caller has just found no new items, and no end.
         await self._wait((execution.job.id, execution.nominal_ms, _ITEMS), seconds)
 
     async def wait_for_workflow(self, workflow: Workflow, seconds: int) -> None:

@@ -194,6 +194,8 @@ def render_page(
     services = call.services
     state = services.state
     now_ms = services.wall_clock_ms()
+    # A job may be older than the declaration that makes one of its arguments sensitive.
+    # `marked_payload` marks those too, so that the summary masks them.
     views = [
         replace(render_execution(call, one, now_ms), summary=summarize(marked_payload(state, one)))
         for one in found
@@ -282,11 +284,14 @@ async def require_execution(call: ApiCall, text: str) -> Execution:
         job_id, nominal_ms = decode_execution_id(text)
     except ValueError:
         raise no_such_execution(text) from None
+    # This is also the access check: it finds nothing that is hidden from the caller's API key.
     execution = await find_execution(call, job_id, nominal_ms)
     if execution is not None:
         return execution
     successor = await _find_successor(call, job_id, nominal_ms)
     if successor is None:
+        # If this node's archive is incomplete, `not_found` returns `Unavailable`. That sends the
+        # client to a peer, which may have the record, whereas a 404 would be final.
         raise not_found(call, no_such_execution(text))
     new_id = encode_execution_id(str(job_id), successor.nominal_ms)
     detail = f"execution {text} was withdrawn when its job was changed: use {new_id}"

@@ -474,6 +474,7 @@ def _report(
                 left_out.append(place)
             else:
                 built.append(report)
+    # `proposer` checks no queues, so `accessible_id` above is the only check of access to them.
     pending = report_all(call.proposer, operation, built)
     return _with_unknown(pending, left_out) if left_out else pending
 
