@@ -157,6 +157,7 @@ class Client(
         authorization = Secret(f"Bearer {settings.api_key}") if settings.api_key else None
         nodes = Nodes(settings.urls)
         backoff = backoff or Backoff()
+        # A seeded generator would repeat its request ids in a forked child.
         rng = rng or SystemRandom()
         # Resolved settings come from a caller that has chosen the failover wait too. So a worker, a
         # relay or a command does not get the one that a site has set in the environment.
@@ -189,6 +190,8 @@ class Client(
         if self.timeout_ms < 1 or self.attempt_timeout_ms < 1 or connections < 1:
             raise ValueError("timeout_ms, attempt_timeout_ms and connections must be at least 1")
         if transport is None:
+            # Without these, the current client is taken to be bound to its event loop, and other
+            # threads pass their requests to that loop.
             self.direct_urls = nodes.urls
         self._middleware = tuple(middleware)
         gather_ms = None
@@ -301,6 +304,7 @@ class Client(
 
     async def _create_many(self, jobs: Sequence[NewJob]) -> list[messages.JobCreated]:
         results: list[messages.JobCreated] = []
+        # `ignoring_headers` changes only jobs with an idempotency key, as in `_create_one`.
         for batch, _ in encode_batches(list(map(ignoring_headers, jobs))):
             try:
                 results.extend(await self._create_batch(batch))

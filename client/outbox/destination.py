@@ -46,11 +46,14 @@ _HANDLE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9:-]{0,63}")
 
 def enqueuing_sync_client(connection: Borrowed | None, app: Any = None) -> SyncClient:
     """Return the client for `enqueue`. `connection` is the one that was given to `using`."""
+    # A worker in this process watches for the program's own enqueues, and for who makes them.
     guards.before_enqueue()  # here, because every enqueue passes this in its caller's thread
     if connection is not None:
         connection = _borrow_again(connection)
         if connection.is_async:
             raise TypeError("this connection is asynchronous: use `await ….aenqueue(...)`")
+        # The handles look for their rows in the app's outboxes. Only if it has none do they look in
+        # this connection's database.
         return Writer(connection, _app_databases(app)).sync_client()
     # A program that has not imported Django has no `atomic()` block, and may not have Django.
     if "django.db" in sys.modules:
@@ -70,6 +73,8 @@ async def enqueuing_client(connection: Borrowed | None, app: Any = None) -> Clie
     """
     guards.before_enqueue()
     if connection is not None:
+        # `for_async_caller` changes only Django's connection, whose statements must then go through
+        # `sync_to_async`.
         return Writer(_borrow_again(connection).for_async_caller(), _app_databases(app)).client()
     if "django.db" in sys.modules:
         from timeball.client.outbox.adapters import django as adapter

@@ -342,6 +342,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         # process imports by the original's name.
         changed: Task[P, R] = object.__new__(type(self))
         vars(changed).update(vars(self), options={**self.options, **checked})
+        # The caller's options count for more than the decorator's: `job` looks only in a queue that
+        # is given here, and a schedule keeps these options when its task is declared again.
         changed._given_options = self._given_options.union(checked)
         if headers is not None:
             if isinstance(headers, Mapping):  # anything else is left for the check to refuse
@@ -472,6 +474,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
                 # indexes mean nothing if middleware has dropped or added jobs.
                 if task.queue != self.queue and len(handles) == len(jobs):
                     read = partial(task._result, client)
+                    # A prepared call may have its own key, so its job may be a duplicate.
                     handles[at] = bind(client, read, lambda: True, handles[at])
             if waiting is not None:
                 waiting.raise_if_given_up(handles)
@@ -828,8 +831,10 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         """Run any job of a plain function: also a reaction, or a step that takes outputs."""
         function: Callable[..., R] = self._parameters.shape.by_name(self.function)
         if self._policy is not None:
-            # An error of decoding is retried whatever `retry_on` says: during a deploy, another
-            # worker may understand the job. The policy sets it again when the function starts.
+            # The hook runner has set `retry_on` to a strict policy's list, for the errors of hooks.
+            # Without a policy it is None already. An error of decoding must be retried whatever the
+            # list says: during a deploy, another worker may understand the job. The policy sets it
+            # again when the function starts.
             context.retry_on = None
             function = partial(self._policy.call, function, context)
         envelope = envelope_of(context.payload)

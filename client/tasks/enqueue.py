@@ -115,6 +115,7 @@ class EnqueueMethods(Generic[P, R]):
             InvalidRequest: An argument or an option is invalid.
         """
         task = _without_recurrence(self)
+        # None marks an option that `with_options` has removed, so the job gets its default.
         options = {k: v for k, v in task.options.items() if v is not None}
         if "request_id" in options:  # it names a whole request, which the jobs of a batch share
             raise TypeError(f"{task.name}: a job of a batch has no request_id; use idempotency_key")
@@ -351,6 +352,7 @@ def _send_or_start(task: Any, client: Any, *, key: str, args: Any, message: _Mes
         return around_create(task.app, client, send, jobs[0])
 
     create = partial(send_prepared, client, [OutgoingCall(task, job)], through_middleware)
+    # After `using`, this also refuses any client that would not join the transaction.
     return task._create_with_handle(client, create)
 
 

@@ -315,6 +315,8 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
             if send.path == call.strong_path and reply.status in (200, 404):
                 policy.seen.confirm(index, seen_before)
             if reply.leader:
+                # This ignores a leader that is none of the client's URLs. Such an address may be
+                # unreachable from here, and must not get the API key.
                 policy.nodes.forwarded_to(reply.leader, sent_ms)
             if 200 <= reply.status < 300:
                 if call.traffic is TrafficClass.LEASES:

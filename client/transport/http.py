@@ -141,6 +141,8 @@ class HttpTransport:
             raise
         finally:
             calls.discard(ticket)
+        # The flow needs the waits in this client: it moves its deadline by the spare time that was
+        # used, and must not take a long queue for a freeze of this process.
         return ticket.with_queued_time(reply)
 
     def release_directory(self) -> None:

@@ -171,6 +171,8 @@ class SyncPool:
     def put(self, url: str, connection: SyncConnection) -> None:
         """Keep a connection for the next request, or close it if its exchange did not finish."""
         if connection.release():
+            # This is not `now_ms`, which a test may replace: the transport compares it with the
+            # time at which a directory was opened, which is from `time.monotonic`.
             connection.idle_since_s = time.monotonic()
             with self._lock:
                 self._idle.append((url, connection))
@@ -181,6 +183,8 @@ class SyncPool:
 
     def avoid(self, url: str, failed: SyncConnection) -> None:
         """Close the idle connections to a connection's address, and prefer other addresses."""
+        # The client's only URL may lead to several nodes, as a load balancer's does. Its idle
+        # connections could take the retry to the node that has just failed.
         self._endpoints.avoid(url, failed.address)
         self._close_idle(failed.address)
 

@@ -132,6 +132,8 @@ class GroupCommit(Observer):
         self._settings = settings
         self._last_log_time = last_log_time
         self._clock = clock
+        # It refuses an operation above the cluster's feature level, and one whose entry would undo
+        # a repair of log time. So the operations of sources must pass it too.
         self._objection = objection
         self._clock_settling = clock_settling
         self._may_wait = may_wait
@@ -320,6 +322,7 @@ class GroupCommit(Observer):
         return self._new_work if is_new_work else self._in_progress_work
 
     def _leader_elsewhere(self) -> str | None:
+        # The error tells the client where to retry, so a node that refuses must not name itself.
         return None if self._replica.role == "leader" else self._replica.leader
 
     # When to write.
@@ -553,6 +556,7 @@ class GroupCommit(Observer):
             return  # not written here: another leader's entry, or one of Raft's own
         written = self._in_flight.popleft()
         self._measure(written)
+        # Only another leader can replace an entry, and losing the leadership empties `_in_flight`.
         assert written.term == term, "another leader overwrote the log entry"
         results = applied.results
         assert len(results) == len(written.proposals), "one result for each operation"
@@ -563,6 +567,7 @@ class GroupCommit(Observer):
                 except Exception as error:  # noqa: BLE001 — a proposer is no part of consensus
                     self._proposer_failed(error)
         self._schedule()
+        # Followers normally learn of a commit from the next entry. An idle leader has none coming.
         is_lone = written.weight == 1 and not self._in_flight
         if is_lone and not self._pacing.is_spacing(self._clock()):
             self._replica.announce_commit()  # a client may be waiting at a follower
@@ -591,6 +596,7 @@ class GroupCommit(Observer):
             self._fail(written.proposals, OutcomeUnknown(reason))
         self._in_flight.clear()
         self._in_flight_slots = 0
+        # The queues are emptied without a commit, which must not be measured as draining.
         self._drain_rate.interrupt()
         for queue in (self._in_progress_work, self._new_work):
             self._fail(queue.proposals, NotLeader(self._leader_elsewhere()))

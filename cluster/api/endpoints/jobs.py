@@ -185,6 +185,8 @@ def _propose_job(call: ApiCall) -> PendingCreate:
     request = call.request
     services.require_capacity()  # first, so that a congested node does not even decode the body
     body: messages.NewJob = call.body()
+    # An API key that is limited to some queues gets a prefix for its request ids, so that a repeat
+    # never returns the result of another queue's request.
     request_id = call.scoped(parse_request_id(request))
     key = parse_idempotency_key(request, body.idempotency_key)
     if call.scope is not None:
@@ -211,7 +213,9 @@ def _propose_job(call: ApiCall) -> PendingCreate:
     problems=(NotFound, KeyReused),
 )
 async def create_jobs(call: ApiCall) -> HandlerResult:
-    # A batch takes one of a few slots, but only while it is parsed, and not during its commit.
+    # A batch counts towards congestion only once it is proposed. Without slots, any number that
+    # arrive together would be admitted, and parsing them would delay claims and reports. The slot
+    # is released before the commit, because the ordinary check counts a proposed batch.
     services = call.services
     await services.admit_batch()
     try:
@@ -220,6 +224,7 @@ async def create_jobs(call: ApiCall) -> HandlerResult:
     finally:
         services.batch_slots.release()
     created: list[Created] = []
+    # If one part fails and another may have been applied, the whole outcome is unknown.
     for result, size in zip(await all_results(batch.proposed), batch.sizes, strict=True):
         created += _results_of(result, size)
     minimal = prefers_minimal(call.request)
@@ -295,6 +300,7 @@ async def _render_batch(
 
 def _with_progress(services: Services, problem: messages.Problem, queue: str) -> messages.Problem:
     """Add what a caller needs to decide whether it waits for room in a queue."""
+    # A client with `when_full="wait"` gives up only if these show no progress for a while.
     state = services.state
     progress = services.full_queues.progress(queue, state, services.diagnosis, services.now_ms())
     return replace(
@@ -460,6 +466,7 @@ async def list_jobs(call: ApiCall) -> messages.JobList:
     created = query.time_range("created")
     after = query.cursor("jobs", 1)
     await call.wait_until_fresh()
+    # Access comes first, or the 404 would tell a limited API key which other queues exist.
     call.require_access(queue)
     services.require_known_queue(queue)
     machine = services.state

@@ -192,6 +192,7 @@ class JobParser:
         self.planned_limits: dict[str, Allowance] | None = None
         """See `parse_uses`."""
         if checksummed and request_id and services.state.level >= feature_levels.REQUEST_CHECKSUMS:
+            # The key may come from a header, which the checksum of the jobs would not cover.
             self.checksum = extend_checksum(1, key) if key else 1  # 0 would mean "no checksum"
         self._services: Final = services
         self._level: Final[int] = services.state.level
@@ -427,6 +428,8 @@ class JobParser:
             self._services.require_level(feature_levels.DEBOUNCE, "a debounced job")
             options = replace(options, debounce=debounce)
         if spec.task and not called:
+            # The caller has asked for this `task`, so a queue with too many tasks refuses the job.
+            # A name that comes from the payload is only left out.
             self._tasks().require_room(spec.queue, spec.task, prefix)
             return with_task(options, spec.task)
         return None if options == NO_OPTIONS else options

@@ -578,6 +578,8 @@ class RequestTask(PendingResponse, Watcher):
                 self._reserve(len(response.body))
             return response
         except Unavailable:
+            # Such a route prefers the leader for what only it knows, such as the workers. Without a
+            # leader, this node's partial view is better than an error.
             if not route.prefers_leader:
                 raise
         result = await respond(route.handler, self.request)
