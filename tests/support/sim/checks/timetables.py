@@ -113,6 +113,20 @@ class Timetables:
         ]
         return [one for one in earlier if one and (one.until or 0) >= explained.created_ms]
 
+    def inherited_skips(self, explained: Explained) -> int:
+        """The most skips that a job may have got with the record of the name's earlier jobs."""
+        if not self._taken_up(explained):
+            return 0
+        maker = self.maker(explained)
+        answers = [
+            self.answer(asked)
+            for asked in self.asked
+            if (asked.action, asked.source) == ("skip", maker.source)
+            and asked.line < maker.line
+            and asked.job_id != explained.answer.job_id
+        ]
+        return sum(_is_doubtful(one) or one.status == "changed" for one in answers)
+
     @cached_property
     def executions(self) -> dict[str, list[ExecutionView]]:
         """The retained executions at the end, by job."""
@@ -355,7 +369,8 @@ def judge_skips(seen: Timetables) -> Iterator[str]:
         certain = sum(one is not None and one.status == "changed" for one in answers)
         view = explained.answer.timetable
         taken = sum(line.count for line in explained.answer.past if line.reason == "requested")
-        if taken + view.skips > certain + sum(map(_is_doubtful, answers)):
+        possible = certain + sum(map(_is_doubtful, answers)) + seen.inherited_skips(explained)
+        if taken + view.skips > possible:
             yield f"{job_id}: skips {taken} and {view.skips} times, after {len(answers)} requests"
         was_undone = any((x.action, x.job_id) == ("unskip", job_id) for x in seen.asked)
         if view.skipped + view.missed + view.coalesced + view.skips < certain and not was_undone:
