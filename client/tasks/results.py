@@ -527,6 +527,8 @@ class TaskJob(_BoundJob, Asking, Generic[T_co], frozen=True):
     ) -> T_co:
         """Like `SyncTaskJob.result`."""
         with facts.by_handle():
+            # A handle waits without limit by default, but a client has no value for that. So
+            # `wait_limit` takes whichever argument is given, and turns None into 100 years.
             value: T_co = await self._read(wait_limit(wait_ms, wait))
         return value
 

@@ -229,6 +229,8 @@ def _raise_level(store: Store, operation: operations.RaiseLevel) -> bool:
     if operation.current < feature_levels.RATE_WINDOWS <= operation.level:
         queues.drop_default_bursts(store)
     if operation.current < feature_levels.WAIT_RULES <= operation.level:
+        # Below this level, the end of an execution without a table wakes nobody who waits for it.
+        # The new rule acts only on later ends, so those who are still waiting are woken here.
         replies.wake_stranded(store)
         deadlocks.fail_existing_cycles(store)
     if operation.current < feature_levels.KEY_HOLDERS_FIRST <= operation.level:
@@ -239,6 +241,9 @@ def _raise_level(store: Store, operation: operations.RaiseLevel) -> bool:
     if operation.current < feature_levels.COMPACTION < operation.level:
         queues.keep_failures(store)
     if operation.current < feature_levels.KEY_COSTS <= operation.level:
+        # From this level, the memory budget counts the partition, concurrency, limit and batch keys
+        # of unfinished jobs. The existing jobs are charged now, or this node would count less than
+        # one that loads a snapshot and counts them all, and the two could admit different jobs.
         budget.charge_keys(store)
     _start_features(store)
     return True
