@@ -199,6 +199,8 @@ class ExecutionCalls(StoreCalls):
 
     async def _find_only_execution(self, job_id: str) -> str:
         """Return a one-time job's execution, which a server before 0.12.0 does not name itself."""
+        # The read is strong because a lagging node may lack a new job. It also raises `seen_index`,
+        # so that with `read_your_writes` the list below has the job's execution.
         job = await self._get_job(f"/v1/jobs/{job_id}", show_sensitive=False, consistency="strong")
         if job.timetable is not None:
             raise NotFound(
@@ -257,6 +259,8 @@ class ExecutionCalls(StoreCalls):
             with needing_durable_tasks("pausing an execution"):
                 return await self._call(call)
 
+        # A handle calls this with its stored id, which may be a job's or from before a reschedule.
+        # `cancel_execution`, in contrast, is meant for exactly the execution that it names.
         return await self._following(await self._execution_id(given), send)
 
     async def _execution_to_change(self, given: str) -> messages.ExecutionView:
@@ -391,6 +395,8 @@ class ExecutionCalls(StoreCalls):
         """
         call = read_call("/v1/waits/check", messages.ReadyWaits, {"seen_index": self.seen_index})
         body = encode_request(messages.WaitCheck(targets))
+        # With `has_fallback`, a proxy's 404 is raised at once, instead of being retried as an
+        # outage while the waits could be polling.
         call = call._replace(
             method="POST", body=body, traffic=TrafficClass.POLLS, has_fallback=True
         )

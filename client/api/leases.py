@@ -99,6 +99,8 @@ class LeaseCalls(BaseClient):
             lease_ms=duration_ms(lease_ms, "lease_ms"),
             request_id=claim_id,
             tags=as_tags("tags", tags),
+            # An empty list is left out, because a node before 0.4.0 rejects this field, though it
+            # knows `tags`. Both an empty list and none mean any task.
             tasks=as_tags("tasks", tasks) or msgspec.UNSET,
         )
         body = encode_request(claim)

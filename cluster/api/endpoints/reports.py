@@ -183,6 +183,7 @@ async def _pack_in_slices(call: ApiCall, values: list[Any], max_bytes: int) -> N
     time_slice = call.services.time_slice
     for value in values:
         if isinstance(value, UndecodedValue):
+            # The result is kept in `value.packed`, where the later packing finds it.
             with contextlib.suppress(TimeballError):
                 pack_value(value, "", "", max_bytes)
             await time_slice.begin()
@@ -284,6 +285,8 @@ def _start(call: ApiCall, ids: Ids, items: Items, _prefix: str) -> PendingVerdic
 
 
 def _release(call: ApiCall, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
+    # A lease whose handler was never called gives back its cost at the rate limits, and may undo
+    # the version pin that it set. Any other keeps both, because its handler may have run.
     # Below this level the log cannot say that a handler was never called. The release still counts.
     records_unstarted = call.services.state.level >= feature_levels.UNUSED_LEASES
     unstarted = {item.token for item in items if item.unstarted and records_unstarted}
