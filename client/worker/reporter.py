@@ -332,6 +332,8 @@ class Reporter:
         """Return an execution to its queue without using an attempt."""
         lease.finished = True
         self._releases.put(lease, lease.release)
+        # A started attempt may still be owed hooks: `after_run` if its process was killed, and
+        # those of a failure if its job's deadline has cancelled it. The worker runs them.
         self.notifier.notify_interrupted(lease)
 
     def decline(self, lease: Lease, report: Decline, if_refused: Callable[[], None]) -> None:
@@ -365,6 +367,7 @@ class Reporter:
         self._keeper.drop(lease)
         log.warning("%s lost its lease: %s", self._describe(lease), lease.context.loss)
         self._counts["lost"] += 1
+        # As in `release`, the worker runs the hooks that the interrupted attempt has missed.
         self.notifier.notify_interrupted(lease)
         self.free_values([lease])
 
@@ -451,6 +454,8 @@ class Reporter:
         if isinstance(responses, TimeballError) and not isinstance(responses, ACCESS_ERRORS):
             # This one report is invalid. A failure stores the reason, which an expiry would not.
             # It is alone in `leases`, because the queue halves a rejected batch down to one report.
+            # After an expiry the finished handler would also run again, only to be rejected again.
+            # Both errors are `NonRetryable`, so the failure ends the job.
             kind = ResultNotStored if leases[0].context.follow_ups is None else FollowUpsRefused
             self.fail(leases[0], kind(f"the cluster rejected it ({responses})"))
         elif isinstance(responses, TimeballError) or not any(map(_refusal, responses)):

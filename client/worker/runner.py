@@ -319,6 +319,7 @@ class HandlerRunner:
             lease = successor
         if lease.context.must_stop and chosen.run_in == "thread":
             # The worker may have stopped, and its loop may never take this outcome.
+            # So the report is also kept with the lease, and `hosting.abandoned_handlers` sends it.
             note_late_report(lease, outcome, self._reporter)
         self._mailbox.put(self._return_slot, lease, outcome, successor)
         if has_raised:
