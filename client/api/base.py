@@ -204,6 +204,7 @@ class BaseClient:
 
     def _share_state(self, other: BaseClient) -> None:
         """Never read an older state than `other` has seen, or wait for an outage that it knows."""
+        # `shared_pair` calls this, since a program mixes its blocking and its async client freely.
         theirs = other._own.policy
         self._own = self._own._replace(
             policy=self._own.policy._replace(seen=theirs.seen, breaker=theirs.breaker)
@@ -407,6 +408,8 @@ class BaseClient:
             explain_newer_options(error)
             # An older server may have refused only what newer clients add to a create. That was
             # not applied, so the call is made again in the form that such a server knows.
+            # It either rejects the field `ignore_headers`, or takes the app's header for a part of
+            # the request and so reports a true repeat as a reused key.
             older_body = comparing_headers(call.body, error) or without_apps(call.body, error)
             if older_body is None or older_body == call.body:
                 raise

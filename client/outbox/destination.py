@@ -47,13 +47,15 @@ _HANDLE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9:-]{0,63}")
 def enqueuing_sync_client(connection: Borrowed | None, app: Any = None) -> SyncClient:
     """Return the client for `enqueue`. `connection` is the one that was given to `using`."""
     # A worker in this process watches for the program's own enqueues, and for who makes them.
+    # It then warns if a script leaves due jobs behind, or a notebook has defined a task again.
     guards.before_enqueue()  # here, because every enqueue passes this in its caller's thread
     if connection is not None:
         connection = _borrow_again(connection)
         if connection.is_async:
             raise TypeError("this connection is asynchronous: use `await ….aenqueue(...)`")
         # The handles look for their rows in the app's outboxes. Only if it has none do they look in
-        # this connection's database.
+        # this connection's database. They never read through the borrowed connection, and the app's
+        # outboxes are the configured way to open one of their own.
         return Writer(connection, _app_databases(app)).sync_client()
     # A program that has not imported Django has no `atomic()` block, and may not have Django.
     if "django.db" in sys.modules:
@@ -62,6 +64,7 @@ def enqueuing_sync_client(connection: Borrowed | None, app: Any = None) -> SyncC
         alias = adapter.choose_outbox()
         if alias is not None:
             # Without other databases, its handles look for their rows where they were written.
+            # The alias fully describes that database, and the app's outboxes may be other ones.
             return Writer(borrow(alias), databases=()).sync_client()
     return current_sync_client()
 

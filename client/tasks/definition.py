@@ -247,7 +247,9 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         # These come last, so that a definition which raises is known nowhere.
         note_definition(self)  # a reaction decodes the ended job's arguments by its task
         if app is not None:
-            note_queue_of_app(self.queue)  # the program may start its worker after its first job
+            # The program may start its worker after its first job. So the warning that no worker
+            # serves this queue waits a few seconds, and is dropped if one has started by then.
+            note_queue_of_app(self.queue)
         for recording in _recordings:
             recording.append(self)
 

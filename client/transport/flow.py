@@ -497,6 +497,8 @@ class _Retries:
         # A call shows no outage if it stops with attempts left, or has spent its time in a burst.
         spent_in_queue = reply.queued_ms > 0 and self._spare_ms <= 0
         if self._breaker is not None and following is None and not spent_in_queue:
+            # The breaker counts `hung_ms` as a failed probe and puts off the next one, so that the
+            # call after a hung write fails at once instead of hanging too.
             self._breaker.gave_up(
                 cause=error.detail,
                 failure=cause,

@@ -289,6 +289,8 @@ class JobParser:
                 meant = {**value, "headers": None}
             whole = spec if meant is sent else replace(spec, payload=meant)
             # The struct of a one-time job is faster, and a test checks that it is canonical.
+            # A recurring job's schedule is a nested struct, whose map header may change when it
+            # gains a field, and `extend_checksum` normalizes only the outermost header.
             part = canonical_request(whole) if recurs else whole
             self.checksum = extend_checksum(self.checksum, part)
         request_hash = b""
