@@ -91,6 +91,8 @@ class Configuration:
         if cached is None or cached[0] != inputs:
             wait_ms = configured_failover_wait(self.options.get("failover_wait_ms"))
             options = self.options | {"failover_wait_ms": wait_ms}
+            # All threads use these clients, so `close` and `with` do nothing to them. The two also
+            # share their state, so that a read through one sees the writes of the other.
             cached = inputs, shared_pair(self.connection(), **options)
             self._cached = cached
             self.refuse_waits_in(self._worker_loop)
@@ -355,6 +357,8 @@ def _current() -> Pair:
     if configured is not None:
         return configured.pair()
     for worker in _workers[::-1]:
+        # A worker stays listed while its event loop is stopped. A client with a custom transport
+        # works only in that loop, so a call through it would hang.
         if worker.is_running and _serves_caller(worker):
             return worker
     return _of_environment.pair()

@@ -106,6 +106,7 @@ class SyncClient:
         pause: For tests: sleeps for a number of seconds.
     """
 
+    # A worker's `LoopPair` sets this, and so does `current.py` on the default client beside it.
     _worker_loop: object = None
     """The event loop and thread of the worker whose client this is. It refuses all waits there."""
 
@@ -153,6 +154,8 @@ class SyncClient:
             now_ms=monotonic_ms,
             transport=transport,
         )
+        # The shared code then uses threads to wait for a store and to withdraw claims, also in
+        # `close`. Its asyncio forms need an event loop and suspend, which `run_sync` cannot step.
         self.stepped._is_blocking = True
 
     def __enter__(self) -> Self:

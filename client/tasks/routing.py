@@ -79,6 +79,8 @@ class TaskRoute:
         A caller may choose the queue, so a worker serves copies of its tasks in other queues too.
         The worker's description has this, so that the cluster can tell a copy from the original.
         """
+        # The leader's `get_other_fleet` counts the workers whose code gives a task another queue
+        # than the caller's code does. Without this, a worker with a mere copy would count as one.
         own_queues = {}
         for name in self.claimable:
             queue = self._tasks[name].declared_options.get("queue", "default")

@@ -105,7 +105,8 @@ class HttpTransport:
     async def open(self, send: Send) -> OpenedStream | Reply | NoReply:
         """Send a request for a stream; anything but a success is read whole."""
         pool: Pool[Any] = self._pools.get()
-        # With no time left for the call, the wait for a connection ends with the attempt.
+        # A stream's `left_ms` is its reader's whole wait, not the limit for opening it. With 0,
+        # the wait for a connection ends with the attempt, so the caller can try another node.
         ticket = Ticket(send._replace(left_ms=0), pool.now_s(), pool.queues.stalls)
         calls = self._calls_in_flight()
         calls.add(ticket)

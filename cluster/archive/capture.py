@@ -355,6 +355,7 @@ class Capture:
             position=self._position,
             state=rows.JOB,
             job=job.id,
+            # This is later than any run, so the row is the job's latest, and lists of runs omit it.
             nominal_ms=rows.JOB_NOMINAL_MS,
             finished_ms=self._time_ms,
             queue=job.queue,

@@ -174,7 +174,12 @@ def create_job(call: ApiCall) -> Deferred | Awaitable[HandlerResult]:
 
 
 async def _create_large_job(call: ApiCall) -> HandlerResult:
-    """A coroutine waits for a time slice. Many connections may deliver a job in one iteration."""
+    """Create a job in a coroutine, because many connections may deliver one in a loop iteration.
+
+    A handler that returns a `Deferred` has already decoded and proposed. A coroutine has not begun,
+    so `_handle` in `calls/call.py` can make it wait for room for its body and, only above
+    `LARGE_BODY_BYTES`, for a time slice.
+    """
     pending = _propose_job(call)
     await all_results([pending.future])
     return pending.finish()

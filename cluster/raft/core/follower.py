@@ -130,6 +130,8 @@ class Follower:
     def _on_append(self, peer: str, message: Append) -> None:
         engine = self._engine
         engine.follow(peer)
+        # Readiness and the metrics measure this node's lag by it. The commit index cannot show
+        # that lag, because it never passes the entries that this log is known to share.
         engine.known_commit_index = max(engine.known_commit_index, message.commit_index)
         # A leader of a release without strong reads sends no rounds.
         # It would close the connection on a read request, so this node must not send it one.

@@ -593,6 +593,8 @@ class Journal:
         Return their paths. Delete them in that order, so that a crash leaves a contiguous log. The
         last segment always stays, because the next entries go into it.
         """
+        # Deleting is slow, so `Storage.remove_old` does it in a thread. It first syncs the
+        # directory, so that the snapshot that replaces these segments is durable.
         paths: list[Path] = []
         while len(self._segments) > 1 and self._segments[1].first_index <= index + 1:
             segment = self._segments.pop(0)

@@ -140,6 +140,7 @@ def create_jobs(store: Store, operation: CreateJobs) -> JobsCreated:
         return _refuse_reused_id(first)
     if known is not None:
         if known.of_trigger:  # the id belongs to a manual run of a schedule, which created no job
+            # The API finds fewer results than jobs, and reports that the request id was reused.
             return JobsCreated([], repeated=True)
         first_answer = known.answer()
         store.counters.duplicates += len(first_answer)
