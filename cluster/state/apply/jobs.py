@@ -39,6 +39,7 @@ from timeball.cluster.state.indexes.idempotency_keys import (
     key_name,
     short_fingerprint,
 )
+from timeball.cluster.state.indexes.key_costs import MAX_KEY_BYTES
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import (
     AT_INSTANT,
@@ -59,7 +60,7 @@ from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE, DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import KeyRule, Options, RetryPolicy, Timetable
 from timeball.cluster.state.schema.operations import CreateJobs, NewJob
-from timeball.cluster.state.schema.results import CancelStatus, JobsCreated
+from timeball.cluster.state.schema.results import CancelStatus, ChangeStatus, JobsCreated
 from timeball.cluster.state.schema.validation import (
     is_valid_key_rule,
     is_valid_options,
@@ -200,7 +201,7 @@ def create(
     of that name has left. A job that takes it up has no first run: the planner goes on from there.
     """
     fields: _Fields = astuple(new)
-    queue, _, first_ms, delay_ms, _, _, _, _, _, key, _, _, key_rule = fields
+    queue, _, first_ms, delay_ms, _, _, partition_key, _, _, key, _, _, key_rule = fields
     if key:
         known = holder_of_key(store, new)
         if known is not None:
@@ -219,7 +220,15 @@ def create(
     if key_rule is not None and key_rule.until_ended and not can_hold_keys(store, 1):
         return _KEYS_FULL
     size = _size_of(fields, settings)
-    refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES)
+    # The budget also counts what the leader keeps for a new partition, concurrency or limit key.
+    # This first assumes the most. Only near a limit does it matter what the job's key really adds.
+    refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES + MAX_KEY_BYTES)
+    if refusal is not None:
+        key_size = 0
+        is_at_quota = refusal is ChangeStatus.OVER_QUOTA  # which leaves keys out
+        if store.level >= feature_levels.KEY_COSTS and not is_at_quota:
+            key_size = store.key_costs.growth(queue, partition_key, settings.options)
+        refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES + key_size)
     if refusal is None and settings.reaction_queue:
         # The reaction cannot be refused when the job ends, so its queue must have room now.
         queue = settings.reaction_queue

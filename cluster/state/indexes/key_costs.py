@@ -3,8 +3,7 @@
 The leader keeps a partition or a lane for each key with due jobs, and for each task and set of
 limits that those use. Any unfinished job may come due, and every node must count the same, so each
 such *kind* of job is charged while it has an unfinished execution. A million jobs of one customer
-pay once, and jobs without a key pay nothing. A key is charged after its job was admitted, so a
-limit may be exceeded by one key.
+pay once, and jobs without a key pay nothing.
 
 A queue's `max_bytes` leaves keys out, because operators have chosen it for the sizes of their jobs.
 """
@@ -26,6 +25,7 @@ PARTITION_BYTES: Final = 700
 CONCURRENCY_KEY_BYTES: Final = 1_100
 LANE_BYTES: Final = 2_500
 """The sizes of a kind, with its entry here. A lane is for limits, a batch, or a second key."""
+MAX_KEY_BYTES: Final = LANE_BYTES
 
 
 @mypyc_attr(acyclic=True)
@@ -47,6 +47,11 @@ class KeyCosts:
         self._by_name: dict[object, _Kind] = {}
         self.kinds: dict[Execution, _Kind] = {}
         """Where each execution is counted. Its job may change before it is removed."""
+
+    def growth(self, queue: str, partition_key: str, options: Options) -> int:
+        """Return what the key of a new job would add."""
+        size = key_bytes(partition_key, options)
+        return 0 if not size or _name_of(queue, partition_key, options) in self._by_name else size
 
     def add(self, execution: Execution, counts: QueueCounts) -> None:
         """Count an unfinished execution, and charge its queue if it is the first of its kind."""
