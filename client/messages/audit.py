@@ -5,6 +5,8 @@ from typing import Literal
 from timeball.client.messages.api_keys import ApiKeyName
 from timeball.client.messages.base import Answer, Request
 
+ActorKind = Literal["key", "person", "anonymous"]
+
 
 class AuditEntry(Answer, frozen=True, kw_only=True):
     """One action. A caller that is limited to queues gets only the part in those queues."""
@@ -13,7 +15,7 @@ class AuditEntry(Answer, frozen=True, kw_only=True):
     at: str
     actor: str
     """The name of an API key or a person. Empty if the cluster requires no keys."""
-    actor_kind: Literal["key", "person", "anonymous"]
+    actor_kind: ActorKind
     action: str
     """The endpoint's operation id, such as `cancelJob`, `revealArguments`, or one of a restore."""
     target: str

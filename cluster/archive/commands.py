@@ -281,6 +281,9 @@ class ExportStatistics(Message, frozen=True):
 # Replies.
 
 
+Lacks = Literal["nothing", "successes", "dead letters"]
+
+
 class Summary(Message, frozen=True):
     """The state of the archive after a change, which is durable."""
 
@@ -299,7 +302,7 @@ class Summary(Message, frozen=True):
     erased: int = 0
     """The entry of the latest erasure that a `Write` has brought."""
     evicted: Evicted | None = None
-    lacks: Literal["nothing", "successes", "dead letters"] = "nothing"
+    lacks: Lacks = "nothing"
     """What was evicted, or may be by the next change. So no read can miss a record unnoticed."""
     dropped: dict[str, int] = {}
     """The dead letters that were deleted since the last summary, by `DROP_CAUSES`."""

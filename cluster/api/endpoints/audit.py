@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cache
-from typing import Literal
 
 from msgspec.structs import replace
 
@@ -265,7 +264,7 @@ def _may_see(call: ApiCall, part: Affected) -> bool:
 
 
 def _render(entry: AuditEntry) -> messages.AuditEntry:
-    actor_kind: Literal["person", "key", "anonymous"] = "anonymous"
+    actor_kind: messages.ActorKind = "anonymous"
     if entry.is_person:
         actor_kind = "person"
     elif entry.actor:

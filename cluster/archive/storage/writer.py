@@ -6,7 +6,7 @@ import sqlite3
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, chain, takewhile
-from typing import Literal, TypeVar
+from typing import TypeVar
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -16,6 +16,7 @@ from timeball.cluster.archive.commands import (
     CopyBack,
     Gap,
     KeepStatistics,
+    Lacks,
     Piece,
     Regain,
     Repair,
@@ -243,7 +244,7 @@ class ArchiveWriter:
         evicted = progress.evicted
         plan = disk.plan
         dead = (evicted and evicted.dead_letters) or (plan and plan.everything)
-        lacks: Literal["nothing", "successes", "dead letters"] = "nothing"
+        lacks: Lacks = "nothing"
         if dead:
             lacks = "dead letters"
         elif evicted or plan:

@@ -27,9 +27,10 @@ The *high-water mark* (`acked_index`) is an index up to which the journal is kno
 durable. It lags behind, because it is stored in another file. So corruption of the very last batch,
 above the mark, looks like a torn write (decision 0013).
 
-A valid record may be only in the page cache, where a sync does not reach it (see `filesystem`). A
-failed write halts the node, so only its last write can be affected. `open` therefore writes the
-last batch, or the header of an empty segment, and the zeros after it again.
+After a failed sync, Linux marks the lost pages clean. They still read back as valid records, but no
+later sync stores them. A failed write halts the node, so only its last write can be affected.
+`open` therefore writes the last batch, or the header of an empty segment, and the zeros after it
+again.
 
 The offset of each record is kept in memory (8 bytes an entry), so that older entries can be read
 again. `read` verifies them and never returns a bad one. A segment found to be corrupted gets no
