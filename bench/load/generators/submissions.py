@@ -19,6 +19,9 @@ PRELOADING = 8
 """Requests in flight in preloaded mode."""
 MIN_SLEEP_S = 0.001
 """The loop's timers have whole milliseconds: it would spin in a shorter sleep."""
+BEHIND_NS = 250_000_000
+"""A submitter that is less late has not fallen behind. A fleet's last jobs are planned for the very
+end of the window, so any wake-up would come too late for them."""
 
 
 class Submissions(ABC):
@@ -59,7 +62,8 @@ class Submissions(ABC):
             await self._wait_for_fewer_than(self._capacity)
             sent_ns = time.time_ns()
             # A probe of too high a rate would otherwise go on submitting long after its window.
-            if plan.give_up_ms and sent_ns // 1_000_000 >= self._start_ms + plan.give_up_ms:
+            is_over = plan.give_up_ms and sent_ns // 1_000_000 >= self._start_ms + plan.give_up_ms
+            if is_over and sent_ns - planned_ns >= BEHIND_NS:
                 break
             if planned_ns:
                 self.record.lateness_ns.append(sent_ns - planned_ns)
