@@ -118,7 +118,7 @@ async def take_snapshot(session: aiohttp.ClientSession, url: str) -> Samples:
     # A node that does not respond gives no samples. The default of 1 then keeps the wait going.
     applied = (await scrape(session, url)).get("timeball_raft_applied_index", 1)
     while (samples := await scrape(session, url)).get(SNAPSHOT_INDEX, 0) < applied:
-        # The request is repeated, because a snapshot that is under way may be of an older index.
+        # The request is repeated, because a snapshot in progress may be of an older index.
         await begin_snapshot(session, url)
         await asyncio.sleep(SNAPSHOT_PAUSE_S)
     return samples

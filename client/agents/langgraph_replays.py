@@ -30,7 +30,7 @@ class NodeRun:
         self._durable = run.start_durable()
         self._end = AGENT_ENDED + digest_of(self._name)
         end = self._durable.stored.get(self._end)
-        # A dead letter that is replayed from a checkpoint loses the later ones, and may call anew.
+        # A dead letter that is replayed from a checkpoint loses later ones, and may call again.
         self._had_ended = end is not None and end.value <= self._count(self._durable.stored)
         self.has_called_tool = False
         self._branch = running_branch()

@@ -14,7 +14,7 @@ VERSION_TAG = "version:"
 """A worker offers this prefix followed by `APP@VERSION` as a tag."""
 _MAX_NAME = MAX_TAG - len(VERSION_TAG)
 _NAME = r"\A[A-Za-z0-9][A-Za-z0-9_.-]*@[A-Za-z0-9][A-Za-z0-9_.+-]*\Z"
-# msgspec does not enforce `extra_json_schema`, so whoever takes a name checks it with `is_version`.
+# msgspec does not enforce `extra_json_schema`, so each receiver checks a name with `is_version`.
 VersionName = Annotated[str, Meta(extra_json_schema={"pattern": _NAME, "maxLength": _MAX_NAME})]
 """`APP@VERSION`, such as `shop@1.4`."""
 VERSION_RULE = (

@@ -150,7 +150,7 @@ class ResultType:
     ) -> ResultTypes:
         """Return the types with which a plain result that does not fit arrives as it is.
 
-        This is for old code with wrong annotations. Its reader is told to ignore the annotation.
+        This is for old code with wrong annotations. Its reader must ignore the annotation.
         """
         with suppress(ValueError):
             kind.decode(plain)

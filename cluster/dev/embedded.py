@@ -153,7 +153,7 @@ class EmbeddedNode(Node):
         group = self.group
         log = self.group.consensus
         group.log_time.suspend()
-        # Entries that are under way must be applied before the clock steps.
+        # Entries in flight must be applied before the clock steps.
         while group.commit.pending or log.applied_index < log.commit_index:  # noqa: ASYNC110 (brief)
             await asyncio.sleep(0)
         # Schedules are paused across a switch, so that they do not catch up with the time between.

@@ -63,7 +63,7 @@ class BufferPool:
         size = min(size, self._large_limit)  # or a small pool could never hold it
         self.held += size - self._sizes.get(owner, 0)
         self._sizes[owner] = size
-        # Inserting it anew moves it to the end, which keeps the order that `_stalled` relies on.
+        # Reinserting it moves it to the end, which keeps the order that `_stalled` relies on.
         self._droppable.pop(owner, None)
         if drop is not None:
             self._droppable[owner] = _Droppable(asyncio.get_running_loop().time(), drop)

@@ -84,7 +84,7 @@ def is_working(
             resting.append(future)
         elif waiter not in parked and (lock := _awaited_lock(future)) is not None:
             wanted.add(id(lock))
-            # The task's timer can end its wait for the lock, whoever holds the lock.
+            # The task's timer can end its wait for the lock, whichever task holds it.
             if has_timer(future):
                 return True
         else:

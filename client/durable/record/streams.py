@@ -319,7 +319,7 @@ class StreamWriter:
             self._handler_call = object()
             self._reached.clear()
             self._held.clear()
-            # The handler starts again from its last checkpoint, so it writes the later items anew.
+            # The handler starts again from its last checkpoint, so it rewrites the later items.
             for source in self._unkept:
                 self._discard(source)
             self.keep()

@@ -33,7 +33,7 @@ class Person(Principal):
         if scope is None:
             raise self._lacks(permission)
         # Handlers confine a request by its one `scope`, as for an API key. So a person is built
-        # anew for each request, with the queues in which they have that endpoint's permission.
+        # again for each request, with the queues in which they have that endpoint's permission.
         super().__init__(name, (), scope, revalidate)
         self.is_person = True
         if self.scope is not None:

@@ -346,7 +346,7 @@ class Leadership:
     # Receiving.
 
     def connected(self, peer: str) -> None:
-        # The peer may have restarted with less of the log or another release, so it is probed anew.
+        # The peer may have restarted with a shorter log or another release, so it is probed again.
         if peer in self._progress:
             self._progress[peer].restart(self._engine.last_index + 1)
             self._advance(peer)

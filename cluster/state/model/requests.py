@@ -42,7 +42,7 @@ def kept_replies(replies: Sequence[tuple[str, Checkpoint]]) -> list[Checkpoint]:
     kept = []
     free_bytes = KEPT_REPLY_BYTES
     # The newest replies get the room first. One that does not fit stays as a marker, so that its
-    # asker is told "expired" and not "unanswered".
+    # asker gets "expired" and not "unanswered".
     for message_id, reply in reversed(replies[-KEPT_REPLIES:]):
         if len(reply.value) > free_bytes:
             reply = replace(reply, value=b"", message=RequestStatus.EXPIRED.value + message_id)
