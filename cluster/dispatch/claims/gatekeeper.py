@@ -230,7 +230,8 @@ class Gatekeeper:
         lane.is_offered = False
         queue.withdraw(lane)
         queue.claimed.add(lane.needs)
-        self._settle_turn(lane, entry, now_ms)
+        if self._ready.keys_take_turns:  # in an inline cluster, a reservation always holds
+            self._settle_turn(lane, entry, now_ms)
         return self._passes(lane, None, now_ms) and self.bind(entry, now_ms)
 
     def _settle_turn(self, lane: Lane, head: LaneEntry, now_ms: int) -> None:

@@ -372,3 +372,26 @@ def test_jobs_run_in_the_order_of_enqueueing_whatever_their_keys(kind):
         fan_out.enqueue()
         cluster.run_due()
     assert order == list(range(12))
+
+
+@pytest.mark.parametrize("kind", [ImmediateCluster, RecordingCluster])
+def test_a_key_keeps_the_only_place_of_a_shared_limit_while_it_has_jobs(kind):
+    """Users' tests rely on this order, which is that of release 0.23.0."""
+    app, order = App("shop"), []
+    each = app.limit("customer", max_concurrency=1)
+    shared = app.limit("api", max_concurrency=1)
+
+    @app.task(limits=[each.per("customer"), shared])
+    def call(customer: str, number: int) -> None:
+        order.append(f"{customer}{number}")
+
+    @app.task
+    def fan_out() -> None:
+        for number in (1, 2):
+            for customer in "ab":
+                call.enqueue(customer, number)
+
+    with kind() as cluster:
+        fan_out.enqueue()
+        cluster.run_due()
+    assert order == ["a1", "a2", "b1", "b2"]
