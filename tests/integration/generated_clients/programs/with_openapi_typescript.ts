@@ -7,6 +7,11 @@ export const delay: Schemas["NewJob"]["schedule"] = { type: "after", delay_ms: 2
 // @ts-expect-error: a schedule has its own fields
 export const mixed: Schemas["NewJob"]["schedule"] = { type: "after", expression: "@daily" };
 
+// A schema's former name still has its type.
+export function unite(union: Schemas["Union"]): Schemas["NewJob"]["schedule"] {
+  return union;
+}
+
 export const query: operations["listJobs"]["parameters"]["query"] = {
   created_after: Date.now(),
   created_before: "2200-01-01T00:00:00Z",
