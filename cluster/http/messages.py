@@ -52,6 +52,8 @@ class Request:
         """Requests of one group wait behind each other for memory; see `BufferPool.wait`."""
         self.long_poll = False
         """Set by a handler that may wait a long time. A half-close then counts as a disconnect."""
+        self.ends_connection = False
+        """Set by a handler to close the connection after the response."""
 
     def with_headers(self, headers: dict[str, str]) -> Request:
         """Return a copy with other headers, for forwarding."""

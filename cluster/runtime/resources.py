@@ -190,14 +190,14 @@ class FilePlan(NamedTuple):
     """How a node divides its open files, so that its storage and its peers always get theirs.
 
     A new file gets the lowest free descriptor. So the highest descriptors stay free if no socket of
-    a client may keep one, whatever has taken the others. With 1,024 files the fields are 768, 384,
+    a client may keep one, whatever has taken the others. With 1,024 files the fields are 768, 409,
     896 and 928.
     """
 
     connections: int
     """The most connections of clients."""
-    forwarding: int
-    """The most connections to the leader. Each serves one of the former."""
+    forwarded_claims: int
+    """The most claims that wait on a follower. Each takes one of those, and one to the leader."""
     refused_from: float
     """A client whose descriptor is this high gets 503."""
     reserved_from: float
@@ -211,7 +211,7 @@ class FilePlan(NamedTuple):
         descriptors = limit if limits.SOCKETS_ARE_FILES else math.inf
         return cls(
             connections=limit * 3 // 4,
-            forwarding=limit * 3 // 8,
+            forwarded_claims=limit * 2 // 5,
             refused_from=descriptors * 28 / 32,
             reserved_from=descriptors * 29 / 32,
         )

@@ -43,7 +43,7 @@ WORDS = {
     "five": 5,
     "a day": 86_400_000,
     "an eighth": Fraction(1, 8),
-    "a quarter": Fraction(1, 4),
+    "two fifths": Fraction(2, 5),
     "three quarters": Fraction(3, 4),
 }
 FIGURE = re.compile(rf"\b(?:(\d+(?:[,./]\d+)*)(?: ([KMG]iB))?|({'|'.join(WORDS)}))\b")
@@ -61,7 +61,7 @@ def same(*constants):
 
 
 LIMITS = LimitsSection()
-FILES = FilePlan.of(1024)
+FILES = FilePlan.of(1000)
 ROWS = {
     "a job's payload, and its result": [
         same(base.MAX_PAYLOAD_BYTES, bounds.MAX_PAYLOAD_BYTES, bounds.MAX_RESULT_BYTES)
@@ -100,7 +100,7 @@ ROWS = {
     "open claims;": [DispatchSettings().max_waiting_claims],
     "open claims that one follower forwards": [
         forwarder.MAX_CLAIMS,
-        Fraction(FILES.forwarding, 1024) * Fraction(2, 3),  # the rest is for other requests
+        Fraction(FILES.forwarded_claims, 1000),
     ],
     "listed workers": [
         worker_registry.CAPACITY // worker_registry._ENTRY_WEIGHT,
@@ -114,7 +114,7 @@ ROWS = {
     "queues declared": [declarations.MAX_DECLARATIONS, max_length(QueueDeclarations, "queues")],
     "versions of an app": [declarations.MAX_RECORDED_VERSIONS, Fraction(1, app_versions._PART)],
     "queues that are remembered": [bounds.MAX_SERVED_QUEUES],
-    "connections to one node": [MAX_CONNECTIONS, Fraction(FILES.connections, 1024)],
+    "connections to one node": [MAX_CONNECTIONS, Fraction(FILES.connections, 1000)],
     "connections from one address": [Process().connections_per_peer],
     "active API keys": [bounds.MAX_API_KEYS, bounds.MAX_API_KEY_QUEUES],
     "notification rules": [notifications.MAX_RULES, notifications.RULE_BYTES * memory.RULES_PART],

@@ -108,6 +108,7 @@ class Forwarder:
         self._tls_context = tls_context
         each = CONNECTION_BYTES if tls_context is None else TLS_CONNECTION_BYTES
         self._max_connections = min(memory_bytes // each, MAX_CONNECTIONS)
+        self._files = FilePlan.of(raise_open_files_limit())
         self._large_reads = asyncio.Semaphore(LARGE_READS)
         self._tls_failure = ""
         """The TLS error that was logged last."""
@@ -127,10 +128,8 @@ class Forwarder:
 
         from timeball.cluster.api.pipeline.connector import PacedConnector
 
-        files = FilePlan.of(raise_open_files_limit())
-        self._max_connections = min(self._max_connections, files.forwarding)
         self._session = aiohttp.ClientSession(
-            connector=PacedConnector(self._max_connections, files.reserved_from),
+            connector=PacedConnector(self._max_connections, self._files.reserved_from),
             timeout=aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
             auto_decompress=False,
             # All clients share this session, so it must keep nothing of one for the next.
@@ -161,7 +160,12 @@ class Forwarder:
         if url is None or url == self._me:
             raise Unavailable("no leader is known", retry_after_ms=ELECTION_MS)
         if request.path == "/v1/claims":
-            return await self._claim(url, request)
+            try:
+                return await self._claim(url, request)
+            except Overloaded:
+                # Otherwise refused workers would keep the files that creates and reports need.
+                request.ends_connection = True
+                raise
         sending = asyncio.create_task(self._send(url, request, write=write))
         if not write:
             return await sending
@@ -296,8 +300,8 @@ class Forwarder:
         request.long_poll = True
         if self._closing:
             raise Unavailable("this node is stopping", retry_after_ms=ELECTION_MS)
-        # Waiting claims must leave connections for creates and reports.
-        limit = min(self._max_connections * 2 // 3, MAX_CLAIMS)
+        # Waiting claims must leave connections and files for creates and reports.
+        limit = min(self._max_connections * 2 // 3, self._files.forwarded_claims, MAX_CLAIMS)
         if len(self._claims) >= limit:
             raise Overloaded(
                 f"this node has reached its limit of {limit} forwarded claims: send claims"

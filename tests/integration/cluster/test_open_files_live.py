@@ -50,7 +50,10 @@ async def claim_on_each(stack, cluster, connections, earlier=0):
     async def ending(reader, writer):
         writer.write(REQUEST)
         with contextlib.suppress(ConnectionError):
-            return (await reader.readline()).decode()[9:12] or "closed"
+            head = (await reader.read(4_096)).decode()
+            if "Connection: close" in head:
+                writer.close()
+            return head[9:12] or "closed"
         return "closed"
 
     claims = [asyncio.create_task(ending(*each)) for each in connections]
@@ -88,6 +91,18 @@ async def test_follower_that_refuses_claims_still_forwards_a_create(tmp_path):
     async with with_limited_follower(tmp_path, 1_024) as (cluster, name), cluster.session() as web:
         with contextlib.ExitStack() as stack:
             await claim_on_each(stack, cluster, await connect(stack, cluster, name, 560))
+            async with web.post(f"{cluster.url(name)}/v1/jobs", json={}) as response:
+                assert response.status == 201
+
+
+async def test_follower_with_1024_files_forwards_400_claims_and_a_create(tmp_path):
+    async with with_limited_follower(tmp_path, 1_024) as (cluster, name), cluster.session() as web:
+        with contextlib.ExitStack() as stack:
+            waiting = 0
+            for _ in range(2):  # a burst would wait too long for its turn to connect
+                connections = await connect(stack, cluster, name, 200)
+                waiting, ended = await claim_on_each(stack, cluster, connections, waiting)
+            assert (waiting, ended) == (400, {})
             async with web.post(f"{cluster.url(name)}/v1/jobs", json={}) as response:
                 assert response.status == 201
 
