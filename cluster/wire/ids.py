@@ -95,6 +95,11 @@ def is_whole_name_id(text: str) -> bool:
     return text.startswith("0")
 
 
+def own_id(text: str) -> str:
+    """Undo `encode_whole_name_id`. Any other id is returned as it is."""
+    return text.removeprefix("0")
+
+
 def encode_workflow_id(workflow: int) -> str:
     """Build a workflow id."""
     return f"{_WORKFLOW}{workflow}"

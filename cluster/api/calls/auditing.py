@@ -30,7 +30,7 @@ from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.audit import AuditNote, AuditRetention
 from timeball.cluster.state.schema.operations import AdminOperation, Audited, Operation
 from timeball.cluster.state.schema.outbox import NamedChange
-from timeball.cluster.wire.ids import encode_execution_id, job_id_in
+from timeball.cluster.wire.ids import encode_execution_id, job_id_in, own_id
 
 _SHOWN = frozenset(
     """
@@ -97,7 +97,7 @@ class Auditor:
         audited = Audited(
             key_name="" if principal is None else principal.name,
             action=rule.action,
-            target=target or next(iter(parameters.values()), "") or _target_of(operation),
+            target=target or _target_in(parameters) or _target_of(operation),
             queue=parameters.get("queue") or getattr(operation, "queue", ""),
             operation=operation,
         )
@@ -205,6 +205,13 @@ def _as_builtin(value: object) -> object:
     if isinstance(value, tuple):
         return [_as_builtin(item) for item in value]
     return _values_of(value) if isinstance(value, msgspec.Struct) else value
+
+
+def _target_in(parameters: dict[str, str]) -> str:
+    """Name the object in a request's path. A job has its own id, by which operators search."""
+    if "job_id" in parameters:
+        return own_id(parameters["job_id"])
+    return next(iter(parameters.values()), "")
 
 
 def _target_of(operation: Operation | None) -> str:

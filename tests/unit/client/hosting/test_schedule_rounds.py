@@ -435,3 +435,11 @@ async def test_doubled_timers_of_level_21_take_turns_after_an_upgrade(cluster):
     await upgrade(cluster)
     await work(cluster, HOUR)
     assert log == ["first begins", "first ends", "second begins", "second ends"]
+
+
+async def test_audit_log_has_a_delete_of_several_rounds_under_the_id_of_its_job(cluster):
+    await put_due(cluster, "first")
+    second = await remind.aput_schedule("ann", At(cluster.now + DAY), "second")
+    await remind.adelete_schedule("ann")
+    entries = [entry async for entry in cluster.client().audit_log(action="cancel")]
+    assert [entry.target for entry in entries] == [second.job_id]
