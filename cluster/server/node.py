@@ -239,8 +239,6 @@ class Node:
             await self.group.start()
             if self._private is None:
                 await self.forwarder.start()
-                self._prefetch_names(self.group.member_list.nodes)
-                self.group.member_list.on_change.append(self._prefetch_names)
             await self.http.start()
         except OSError as error:
             await self._close()
@@ -254,6 +252,10 @@ class Node:
             raise
         # This freezes all that exists, so it follows the load of the state.
         configure_gc()
+        if self._private is None:
+            # Only now, because a collection stops all threads, and the lookups would seem slow.
+            self._prefetch_names(self.group.member_list.nodes)
+            self.group.member_list.on_change.append(self._prefetch_names)
         collector = GrowthCollector(self._count_items)
         self.stalls.observe_ms.append(lambda _: collector.check())
         if self.tls is not None:
