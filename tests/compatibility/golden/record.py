@@ -135,7 +135,7 @@ from timeball.wheel import TimeBuckets
 
 HERE = Path(__file__).parent
 EPOCH_MS = 1_764_480_000_000
-RELEASED_LEVEL = 21
+RELEASED_LEVEL = 22
 """The highest feature level that has been released."""
 ENTRIES = 800
 BULK_ENTRIES = 80
