@@ -4,6 +4,7 @@ import itertools
 
 import pytest
 
+from support.directories import until
 from timeball.client import SyncClient
 from timeball.cluster.dev.local_cluster import free_ports
 
@@ -85,7 +86,12 @@ def test_all_tasks_and_schedules_run_under_their_names(product, address, layout,
     path, module, other = LAYOUTS[layout]
     command = STARTS[start].format(path=path, module=module).split()
     if (layout, start) == ("src package", "worker by path"):
-        assert "`timeball worker shop.tasks`" in product.python(*command, code=1)
+        # The file is loaded under two names. That is a warning, and with a prune an error.
+        advice = "`timeball worker shop.tasks`"
+        assert advice in product.python(*command, "--prune", code=1)
+        worker = product.start(*command)
+        until(lambda: "is ready" in worker.output())
+        assert advice in worker.output()
         return
     output = product.python(*command)
     assert ("results ['bill', 'mail']" in output) == ("worker" not in start)
