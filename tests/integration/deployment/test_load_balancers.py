@@ -39,7 +39,9 @@ import asyncio, sys
 from timeball.client import Worker
 
 async def handle(context):
-    print(context.execution_id, "started", flush=True)
+    # One write, because all workers share the file. Unbuffered, `print` writes each part alone.
+    sys.stdout.write(context.execution_id + " started\\n")
+    sys.stdout.flush()
     await asyncio.sleep(2)
 
 asyncio.run(Worker(None, sys.argv[1], handle, concurrency=15).run())
