@@ -19,6 +19,7 @@ import errno
 import io
 import logging
 import ssl
+import sys
 import uuid
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, nullcontext
@@ -108,7 +109,8 @@ class Forwarder:
         self._tls_context = tls_context
         each = CONNECTION_BYTES if tls_context is None else TLS_CONNECTION_BYTES
         self._max_connections = min(memory_bytes // each, MAX_CONNECTIONS)
-        self._files = FilePlan.of(raise_open_files_limit())
+        self._files = FilePlan.of(sys.maxsize)
+        """`start` sets it. A test's node never calls that, and leaves its process's limit alone."""
         self._large_reads = asyncio.Semaphore(LARGE_READS)
         self._tls_failure = ""
         """The TLS error that was logged last."""
@@ -128,6 +130,7 @@ class Forwarder:
 
         from timeball.cluster.api.pipeline.connector import PacedConnector
 
+        self._files = FilePlan.of(raise_open_files_limit())
         self._session = aiohttp.ClientSession(
             connector=PacedConnector(self._max_connections, self._files.reserved_from),
             timeout=aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),

@@ -395,3 +395,14 @@ def test_a_key_keeps_the_only_place_of_a_shared_limit_while_it_has_jobs(kind):
         fan_out.enqueue()
         cluster.run_due()
     assert order == ["a1", "a2", "b1", "b2"]
+
+
+def test_a_cluster_leaves_the_limit_of_open_files_alone():
+    resource = pytest.importorskip("resource")
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft - 1, hard))
+    try:
+        with RecordingCluster():
+            assert resource.getrlimit(resource.RLIMIT_NOFILE) == (soft - 1, hard)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
