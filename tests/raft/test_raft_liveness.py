@@ -8,6 +8,7 @@ import pytest
 
 from support.raft_harness import Cluster, Member, Puppet, virtual
 from timeball.cluster.raft.transport.messages import (
+    Append,
     AppendReply,
     PreVoteReply,
     PreVoteRequest,
@@ -263,6 +264,29 @@ async def test_leader_elected_on_a_low_disk_waits_while_its_successor_stores_the
     cluster.resume(behind.name)
     assert (low.consensus.role, low.consensus.term) == ("leader", term)
     await cluster.wait(lambda: behind.leads, limit_s=10)
+
+
+@pytest.mark.parametrize("names", ["abc", "abcde"])
+@pytest.mark.parametrize("seed", range(5))
+@virtual
+async def test_low_nodes_that_reach_no_successor_let_slower_ones_lead(names: str, seed: int):
+    cluster = await Cluster(names, seed=seed, trailing_entries=1).start()
+    behind = await leave_only_room_behind_a_snapshot(cluster)
+    remote = [name for name in names if name != behind.name][: len(names) // 2]
+    cluster.wire.cut |= {(name, behind.name) for name in remote}
+    clock = asyncio.get_running_loop().time
+    led_at = clock()
+
+    def lets_remote_nodes_run_first(source, _target, sent) -> bool:
+        nonlocal led_at
+        if isinstance(sent, Append):
+            led_at = clock()
+        is_slow = source not in (*remote, behind.name) and isinstance(sent, PreVoteRequest)
+        return not is_slow or clock() - led_at > 3
+
+    cluster.wire.tap = lets_remote_nodes_run_first
+    await cluster.start(behind.name)
+    await cluster.wait(lambda: behind.leads, limit_s=30)
 
 
 @pytest.mark.parametrize("cause", ["low", "stops", "removed"])

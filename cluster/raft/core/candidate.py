@@ -18,6 +18,7 @@ from typing import Protocol
 from timeball.cluster.raft.core.bootstrap import Membership
 from timeball.cluster.raft.core.clock_monitor import ClockMonitor
 from timeball.cluster.raft.core.context import Networked
+from timeball.cluster.raft.core.disk_monitor import DiskMonitor
 from timeball.cluster.raft.core.election import Ballot, ElectionTimer, log_is_current
 from timeball.cluster.raft.transport.messages import (
     Append,
@@ -42,6 +43,7 @@ class Host(Networked, Protocol):
     timer: ElectionTimer
     membership: Membership
     clocks: ClockMonitor
+    disk_monitor: DiskMonitor
 
     @property
     def vote(self) -> str | None: ...
@@ -137,6 +139,8 @@ class Candidacy:
         engine = self._engine
         if not engine.space.low:
             return True
+        if engine.clock() < engine.disk_monitor.yields_until:
+            return False
         blocks_peer = engine.clock() - self._blocked_peer_at < engine.settings.election_max_s
         return blocks_peer and not engine.space.full
 

@@ -48,6 +48,8 @@ class DiskMonitor:
         """The entries and snapshot bytes that all followers had when `_lead_until` was set."""
         self._marked_at = float("-inf")
         self.space = DiskSpace(engine.settings)
+        self.yields_until = float("-inf")
+        """While it is low on space, this node does not run for election before this time."""
 
     def lost_leadership(self) -> None:
         self._lead_until = None
@@ -137,4 +139,17 @@ class DiskMonitor:
         # A low leader refuses all writes, so it leaves even without a successor. A full one cannot
         # even store its own entries.
         if self.space.full or now >= self._lead_until:
+            if self._was_elected_low:
+                self._yield_to_other_low_nodes(now)
             engine.step_down(engine.term)
+
+    def _yield_to_other_low_nodes(self, now: float) -> None:
+        """Pause after a term that found no successor, since another low node may reach one.
+
+        This node would win again if it is faster, and so might each node of a minority in turn.
+        So the pause has room for all of their terms, and as much again for the elections.
+        """
+        engine = self._engine
+        term_s = _ELECTED_LOW_TIMEOUTS * engine.settings.transfer_timeout_s
+        minority = (len(engine.members.voters) - 1) // 2
+        self.yields_until = now + minority * 2 * term_s

@@ -228,6 +228,14 @@ SICK_MACHINES = (
         ["test_node_low_on_disk_with_the_longest_log_wins_and_hands_over"],
     ),
     Mutant(
+        "low-nodes-lead-in-vain-for-ever",
+        "A node low on disk that has found no successor lets other nodes run.",
+        f"{CANDIDACY}::Candidacy._has_space_to_run",
+        "if engine.clock() < engine.disk_monitor.yields_until:",
+        "if False:",
+        ["test_low_nodes_that_reach_no_successor_let_slower_ones_lead"],
+    ),
+    Mutant(
         "split-vote-repeats",
         "After a split vote, only the better candidate runs next.",
         f"{CANDIDACY}::Candidacy._start_pre_vote",
