@@ -1,17 +1,19 @@
 """A log handler for standard error that does not stop its caller when nobody reads that stream.
 
 Otherwise one line would block a worker's event loop, and healthy jobs would reach their timeouts.
-A line is written at once if the stream has room. If not, a thread writes it, with the lines that
-follow it meanwhile, and then ends.
+A line is written at once if the stream is known to have room. If not, a thread writes it, with the
+lines that follow it meanwhile, and then ends.
 """
 
 from __future__ import annotations
 
 import logging
 import select
+import sys
 import threading
 from collections import deque
 from contextlib import suppress
+from operator import index
 from typing import TextIO
 
 MAX_BACKLOG = 16 * 1024 * 1024
@@ -52,7 +54,8 @@ class StderrHandler(logging.StreamHandler[TextIO]):
         # A direct write would overtake the lines that wait, even if the stream has room now.
         if self._backlog is not None and self._backlog.add(text):
             return
-        if not _has_room(self.stream, text):
+        # In Python 3.11, starting a thread while the interpreter is finalized never returns.
+        if not sys.is_finalizing() and not _has_room(self.stream, text):
             backlog = _Backlog(self.stream, text)
             with suppress(RuntimeError):  # the interpreter is exiting, or has too many threads
                 backlog.thread.start()
@@ -103,9 +106,13 @@ class _Backlog:
 def _has_room(stream: TextIO, text: str) -> bool:
     """Return False if a write may block. A pipe that is writable takes `PIPE_BUF` bytes."""
     try:
-        _, writable, _ = select.select([], [stream], [], 0)
-    except (OSError, TypeError, ValueError):  # it has no descriptor, or this is Windows
+        descriptor = index(stream.fileno())
+    except (AttributeError, OSError, TypeError, ValueError):  # it is no file, such as `StringIO`
         return True
+    try:
+        _, writable, _ = select.select([], [descriptor], [], 0)
+    except (OSError, ValueError):  # Windows can tell this only of sockets
+        return False
     return bool(writable) and len(text.encode(errors="backslashreplace")) <= select.PIPE_BUF
 
 
