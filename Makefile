@@ -185,7 +185,7 @@ OLDEST_PYTHON ?= $$("$(PYTHON)" tests/support/programs.py python3.11)
 NEWEST_PYTHON ?= $$("$(PYTHON)" tests/support/programs.py python3.15)
 PYTHON_oldest = $(OLDEST_PYTHON)
 PYTHON_newest = $(NEWEST_PYTHON)
-VERSION_CLIENT_TESTS := api durable tasks workflows \
+VERSION_CLIENT_TESTS := api durable tasks test_stderr_handler.py workflows \
 	$(addprefix worker/test_worker,.py _isolation.py _own_tasks.py _timeouts.py)
 VERSION_NODE_TESTS := config http runtime tls $(addprefix api/test_http_,codec.py forward.py messages.py) \
 	$(addprefix archive/test_archive_,api_restart.py packs.py readers.py)

@@ -3,6 +3,7 @@
 import io
 import logging
 import os
+import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -41,3 +42,25 @@ def test_stream_without_a_descriptor_is_written_at_once(monkeypatch):
     monkeypatch.setattr(sys, "stderr", io.StringIO())
     log(StderrHandler(), "x" * 10_000)
     assert len(sys.stderr.getvalue()) == 10_001
+
+
+LOGS_WHILE_FINALIZED = """
+import logging
+from timeball.client.runtime.stderr_handler import StderrHandler
+
+class Connection:
+    def __init__(self):
+        self.logger = logging.Logger("app")
+        self.logger.addHandler(StderrHandler())
+
+    def __del__(self):
+        self.logger.warning("x" * 10_000)
+
+connection = Connection()
+"""
+
+
+def test_long_line_is_written_while_the_interpreter_is_finalized():
+    command = [sys.executable, "-c", LOGS_WHILE_FINALIZED]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True)
+    assert done.stderr == "x" * 10_000 + "\n"
