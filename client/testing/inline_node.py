@@ -67,7 +67,7 @@ class InlineJob(NamedTuple):
 
 
 class OrderedCluster(VirtualCluster):
-    """Runs jobs in the order in which they were enqueued, whatever their keys."""
+    """Keys take no turns: jobs that no limit has held back run in the order of their enqueues."""
 
     _IN_ORDER = True
     _STARTS_NOW = True
