@@ -29,6 +29,10 @@ MIDDLE_TO_OLD = 100_000
 ITEMS_PER_COLLECTION = 100_000
 _WANTED: Final = (65_536, 10_240)
 """The second value is the most that macOS may grant, regardless of its hard limit."""
+RESERVED_FILES: Final = 80
+"""The storage, the archive and the peers may need 32 more files than they hold. The other 48 are
+for a burst of clients: 16 are accepted in each iteration of the loop, and closing one takes three.
+"""
 
 
 class MemoryPlan(NamedTuple):
@@ -190,8 +194,8 @@ class FilePlan(NamedTuple):
     """How a node divides its open files, so that its storage and its peers always get theirs.
 
     A new file gets the lowest free descriptor. So the highest descriptors stay free if no socket of
-    a client may keep one, whatever has taken the others. With 1,024 files the fields are 768, 409,
-    896 and 928.
+    a client may keep one, whatever has taken the others. With 1,024 files the fields are 768, 432,
+    934 and 944.
     """
 
     connections: int
@@ -209,11 +213,14 @@ class FilePlan(NamedTuple):
         # On Windows a socket's number is a handle, which says nothing about the files that are
         # left.
         descriptors = limit if limits.SOCKETS_ARE_FILES else math.inf
+        # Under a very low limit, the whole reserve would leave nothing for clients.
+        reserve = min(RESERVED_FILES, limit // 8)
         return cls(
             connections=limit * 3 // 4,
-            forwarded_claims=limit * 2 // 5,
-            refused_from=descriptors * 28 / 32,
-            reserved_from=descriptors * 29 / 32,
+            # Besides the reserve, this leaves as many files for the node's own and other requests.
+            forwarded_claims=(limit - 2 * reserve) // 2,
+            refused_from=descriptors - reserve - reserve // 8,
+            reserved_from=descriptors - reserve,
         )
 
 

@@ -23,7 +23,7 @@ from timeball.cluster.config.schema import LimitsSection, Process
 from timeball.cluster.dispatch import worker_registry
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.http.server import MAX_CONNECTIONS
-from timeball.cluster.runtime.resources import FilePlan
+from timeball.cluster.runtime.resources import RESERVED_FILES, FilePlan
 from timeball.cluster.state.features import app_versions
 from timeball.cluster.state.indexes import memory
 from timeball.cluster.state.schema import (
@@ -43,7 +43,7 @@ WORDS = {
     "five": 5,
     "a day": 86_400_000,
     "an eighth": Fraction(1, 8),
-    "two fifths": Fraction(2, 5),
+    "half": Fraction(1, 2),
     "three quarters": Fraction(3, 4),
 }
 FIGURE = re.compile(rf"\b(?:(\d+(?:[,./]\d+)*)(?: ([KMG]iB))?|({'|'.join(WORDS)}))\b")
@@ -100,7 +100,8 @@ ROWS = {
     "open claims;": [DispatchSettings().max_waiting_claims],
     "open claims that one follower forwards": [
         forwarder.MAX_CLAIMS,
-        Fraction(FILES.forwarded_claims, 1000),
+        RESERVED_FILES,
+        Fraction(FILES.forwarded_claims + RESERVED_FILES, 1000),
     ],
     "listed workers": [
         worker_registry.CAPACITY // worker_registry._ENTRY_WEIGHT,

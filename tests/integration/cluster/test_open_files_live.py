@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import os
+import signal
 from collections import Counter
 
 import pytest
@@ -95,24 +96,43 @@ async def test_follower_that_refuses_claims_still_forwards_a_create(tmp_path):
                 assert response.status == 201
 
 
-async def test_follower_with_1024_files_forwards_400_claims_and_a_create(tmp_path):
-    async with with_limited_follower(tmp_path, 1_024) as (cluster, name), cluster.session() as web:
+async def fill_with_claims(stack, cluster, name, count):
+    """Return what `claim_on_each` returns for the last group of claims."""
+    waiting = 0
+    for done in range(0, count, 200):  # a burst would wait too long for its turn to connect
+        connections = await connect(stack, cluster, name, min(200, count - done))
+        waiting, ended = await claim_on_each(stack, cluster, connections, waiting)
+    return waiting, ended
+
+
+@pytest.mark.parametrize(("files", "claims"), [(1_024, 430), (4_096, 1_950), (65_536, 2_000)])
+async def test_follower_forwards_the_claims_that_its_files_allow_and_a_create(
+    tmp_path, files, claims
+):
+    files = min(files, raise_open_files_limit())
+    async with with_limited_follower(tmp_path, files) as (cluster, name), cluster.session() as web:
         with contextlib.ExitStack() as stack:
-            waiting = 0
-            for _ in range(2):  # a burst would wait too long for its turn to connect
-                connections = await connect(stack, cluster, name, 200)
-                waiting, ended = await claim_on_each(stack, cluster, connections, waiting)
-            assert (waiting, ended) == (400, {})
+            assert await fill_with_claims(stack, cluster, name, claims) == (claims, {})
             async with web.post(f"{cluster.url(name)}/v1/jobs", json={}) as response:
                 assert response.status == 201
 
 
-async def test_follower_with_the_units_limit_forwards_2000_claims(tmp_path):
-    files = min(65_536, raise_open_files_limit())
-    async with with_limited_follower(tmp_path, files) as (cluster, name):
+async def test_burst_of_connections_leaves_a_full_follower_32_files(tmp_path):
+    async with with_limited_follower(tmp_path, 1_024) as (cluster, name):
+        pid = cluster.pid(name)
         with contextlib.ExitStack() as stack:
-            waiting = 0
-            for _ in range(10):  # a burst would wait too long for its turn to connect
-                connections = await connect(stack, cluster, name, 200)
-                waiting, ended = await claim_on_each(stack, cluster, connections, waiting)
-            assert (waiting, ended) == (2_000, {})
+            await fill_with_claims(stack, cluster, name, 430)
+            # The connections wait in the backlog, so the node then accepts them as fast as it can.
+            os.kill(pid, signal.SIGSTOP)
+            try:
+                burst = await connect(stack, cluster, name, 900)
+            finally:
+                os.kill(pid, signal.SIGCONT)
+            last_reader, _ = burst[-1]
+            refusal = asyncio.create_task(last_reader.read(1))
+            most = 0
+            async with asyncio.timeout(30):
+                while not refusal.done():
+                    most = max(most, len(os.listdir(f"/proc/{pid}/fd")))
+                    await asyncio.sleep(0)
+        assert 900 < most <= 1_024 - 32
