@@ -251,6 +251,30 @@ async def test_installation_of_a_snapshot_outlasts_the_low_leader_that_sent_it(s
     await cluster.wait(lambda: behind.leads, limit_s=15)
 
 
+@pytest.mark.parametrize(
+    ("names", "timeout_s", "load_s"), [("abc", 0.4, 4), ("abcde", 0.4, 9), ("abc", 3.0, 25)]
+)
+@pytest.mark.parametrize("seed", range(3))
+@virtual
+async def test_only_node_with_room_leads_soon_after_it_has_loaded_a_large_snapshot(
+    names: str, timeout_s: float, load_s: float, seed: int
+):
+    cluster = Cluster(names, seed=seed, trailing_entries=1)
+    cluster.settings = cluster.settings.with_election_timeout(timeout_s)
+    behind = await leave_only_room_behind_a_snapshot(await cluster.start())
+    for name in [name for name in names if name != behind.name][: len(names) // 2]:
+        cluster.kill(name)
+
+    async def run_slowly(work) -> None:
+        await asyncio.sleep(load_s)
+        work()
+
+    behind.disk.run_in_thread = run_slowly
+    await cluster.start(behind.name)
+    await cluster.wait(lambda: behind.recorder.installed, limit_s=60)
+    await cluster.wait(lambda: behind.leads, limit_s=3 * cluster.settings.election_max_s)
+
+
 @virtual
 async def test_leader_elected_on_a_low_disk_waits_while_its_successor_stores_the_term():
     cluster = await Cluster(trailing_entries=1).start()

@@ -139,7 +139,9 @@ class DiskMonitor:
         # A low leader refuses all writes, so it leaves even without a successor. A full one cannot
         # even store its own entries.
         if self.space.full or now >= self._lead_until:
-            if self._was_elected_low:
+            # Loading a snapshot shows no progress, and afterwards that node needs a leader again.
+            is_loading = any(follower.has_space and follower.catching_up for follower in followers)
+            if self._was_elected_low and not is_loading:
                 self._yield_to_other_low_nodes(now)
             engine.step_down(engine.term)
 

@@ -236,6 +236,14 @@ SICK_MACHINES = (
         ["test_low_nodes_that_reach_no_successor_let_slower_ones_lead"],
     ),
     Mutant(
+        "low-nodes-pause-for-a-loading-successor",
+        "A node low on disk does not pause while its successor loads a snapshot.",
+        f"{DISKWATCH}::DiskMonitor._hand_over_leadership",
+        "if self._was_elected_low and not is_loading:",
+        "if self._was_elected_low:",
+        ["test_only_node_with_room_leads_soon_after_it_has_loaded_a_large_snapshot"],
+    ),
+    Mutant(
         "split-vote-repeats",
         "After a split vote, only the better candidate runs next.",
         f"{CANDIDACY}::Candidacy._start_pre_vote",
