@@ -276,6 +276,10 @@ class Kit:
         peer = Peer("n1")
 
         async def stop() -> None:
+            # A command that times out may just have connected. Accepting takes asyncio a few
+            # iterations, and it leaks the socket if the server closes meanwhile.
+            for _ in range(10):
+                await asyncio.sleep(0)
             await peer.stop()
             await asyncio.gather(
                 *(asyncio.all_tasks() - {asyncio.current_task()}), return_exceptions=True
