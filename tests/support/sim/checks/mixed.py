@@ -235,6 +235,8 @@ class MixedChecker:
         if one.token != run.token and one.token in self.state.leased:
             self._check_lease(run)
         run.token = one.token
+        if one.table is not None and UNDO in one.table.checkpoints:
+            self._forget_charges(run)
         if one.finished_ms or one.job.queue != MIXED_QUEUES[0]:
             run.holds_key = False
         elif run.started_token == one.token and one.token in self.state.leased:
@@ -249,6 +251,12 @@ class MixedChecker:
             self.around.log("ended", run)
             self._check_end(run)
         run.ended_ms = one.finished_ms
+
+    def _forget_charges(self, undone: Tracked) -> None:
+        """A child whose parent is replayed during its clean-up starts over under its own id."""
+        for step, (run, _) in list(self._charges.items()):
+            if undone in run.with_ancestors():
+                del self._charges[step]
 
     def _check_lease(self, run: Tracked) -> None:
         """The jobs of a key do not overlap, and none begins while another holds its key."""

@@ -179,7 +179,9 @@ class ScheduleUsers:
         while not self._around.honest:  # noqa: ASYNC110
             await asyncio.sleep(0.5)
         for job_id in (jobs or {}).values():
-            await _persistently(partial(self._client.cancel, job_id))
+            # An attempt may lose its response, and the cancelled job may leave memory at once.
+            with contextlib.suppress(NotFound):
+                await _persistently(partial(self._client.cancel, job_id))
         greetings = [(self._greet, name) for name in ("welcome", "farewell")]
         for owner, name in [*((task, user) for user in USERS), *greetings]:
             with contextlib.suppress(Conflict):
