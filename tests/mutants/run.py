@@ -120,7 +120,15 @@ class Copy:
     def test(self, node_ids: Sequence[str], limit_s: float) -> Run:
         """Run tests in a new process."""
         self._stale_names.write_text("")
-        with self._start_pytest(node_ids, env=self._environment, stdout=subprocess.PIPE) as process:
+        # Without its own directory, pytest would spend the time on deleting earlier runs' files.
+        with (
+            TemporaryDirectory() as temporary,
+            self._start_pytest(
+                [f"--basetemp={temporary}/t", *node_ids],
+                env=self._environment,
+                stdout=subprocess.PIPE,
+            ) as process,
+        ):
             forking.limit_cpu(process.pid, limit_s)
             try:
                 output, _ = process.communicate(timeout=limit_s)
