@@ -167,6 +167,7 @@ class Simulation:
             violated=self._consensus_checker.violated,
             ends_ms=EPOCH_MS + plan.length_ms,
             history=self.history,
+            close_timetables=self._close_timetables,
             skewed=self._skewed,
             tasks=plan.tasks,
             limits=plan.limits,
@@ -193,6 +194,7 @@ class Simulation:
         self.inject = self._injector.begin
         self.members_operator = MembersOperator(self, self._around)
         self._auditor: Client
+        self._has_open_timetables = bool(plan.timekeepers or plan.early_pauses)
 
     def _new_rng(self) -> random.Random:
         """Return a separate random generator for each part, so that none affects another."""
@@ -389,8 +391,7 @@ class Simulation:
         if self.plan.liveness:
             await LivenessCheck(self, self._around, self._injector).check()
         await self._all_ended()
-        if self.plan.timekeepers or self.plan.early_pauses:
-            self._consensus_checker.violations += await Closing(self._auditor).close()
+        await self._close_timetables()
         at_rest = await self._rest()
         for submitter in self._submitters:
             if at_rest and isinstance(submitter, Subscriber):
@@ -446,6 +447,13 @@ class Simulation:
         """Wait until all clients have finished. Each has its own deadline."""
         for submitter in self._submitters:
             await submitter.ended.wait()
+
+    async def _close_timetables(self) -> bool:
+        if not self._has_open_timetables:
+            return False
+        self._has_open_timetables = False
+        self._consensus_checker.violations += await Closing(self._auditor).close()
+        return True
 
     async def _rest(self) -> bool:
         """Wait until nothing is scheduled or leased, all nodes agree, and no gap is left."""

@@ -19,8 +19,9 @@ from dataclasses import dataclass
 
 from support.sim.checks.entries import unwrapped
 from timeball.client.durable.record.calls import digest_of
+from timeball.cluster.state.apply.limit_usage import uses_of
 from timeball.cluster.state.machine import ApplyResult, StateMachine
-from timeball.cluster.state.model.records import Execution, Outcome, limits_of
+from timeball.cluster.state.model.records import Execution, Outcome, definition_of, limits_of
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.bounds import MAX_LOOKAHEAD_MS
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus
@@ -94,6 +95,18 @@ class NamedLimitsChecker:
         self._runs: Counter[tuple[str, str]] = Counter()
         self._were_idle: set[int] = set()
         self._first_uses: dict[tuple[int, int], Uses] = {}
+        self._scheduled_ms: dict[tuple[LimitKey, int], int] = {}
+        """By key and priority, the latest grant to a run of a schedule."""
+
+    def is_behind_a_schedule(self, execution: Execution) -> bool:
+        """Return whether a schedule of a higher priority is using a key that an execution needs."""
+        needed = {
+            (use.limit, use.key) for use in uses_of(execution, self._now_ms, self.state.level)
+        }
+        return any(
+            key in needed and priority > execution.job.priority and at_ms > self._now_ms - _KEPT_MS
+            for (key, priority), at_ms in self._scheduled_ms.items()
+        )
 
     def step_runs(self, execution_id: str, token: int, name: str) -> int:
         """A function runs, which its own lease must have paid for. Return how often it has run."""
@@ -232,6 +245,9 @@ class NamedLimitsChecker:
             uses = self._uses_of(execution) if is_new and not self._is_exempt(execution) else ()
             charges = self._charge(uses, _is_surely_a_start(execution))
             self._leases[token] = _Grant(token, set(charges), charges)
+            if execution.job.recurrence is not None:
+                for key in charges:
+                    self._scheduled_ms[key, definition_of(execution).priority] = self._now_ms
             for key in self._places_of(execution) if is_new else ():
                 granted[key].append((key in charges and charges[key].is_certain, True))
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import msgspec
@@ -112,6 +112,8 @@ class Environment(msgspec.Struct, eq=False):
     ends_ms: int
     """When submitters stop, and recurring jobs with them."""
     history: History
+    close_timetables: Callable[[], Awaitable[bool]]
+    """Checks and cancels the timekeepers' schedules. Returns False if there was nothing to do."""
     honest: bool = False
     """Whether workers have stopped misbehaving."""
     skewed: bool = False

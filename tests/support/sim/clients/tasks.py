@@ -276,6 +276,11 @@ class TaskWorkload:
             if not around.honest or checker.progress != progress:
                 progress, since_s = checker.progress, around.loop.time()
             if around.loop.time() - since_s > STALL_S:
+                # An urgent schedule may use up a limit for ever. Without it, the tasks must end.
+                if self._is_behind_a_schedule() and await around.close_timetables():
+                    checker.counts["stalls behind a schedule"] += 1
+                    since_s = around.loop.time()
+                    continue
                 memory = checker.state.memory
                 around.violated(
                     f"task_stuck: {len(checker.unfinished)} executions get no further, with "
@@ -288,6 +293,11 @@ class TaskWorkload:
             if execution_id not in checker.ended:
                 around.violated(f"task_lost: {execution_id} was acknowledged, and never ended")
         return True
+
+    def _is_behind_a_schedule(self) -> bool:
+        state, limits = self.checker.state, self.around.named_limits
+        runs = [state.execution(*map(int, name.split("-"))) for name in self.checker.unfinished]
+        return any(run is not None and limits.is_behind_a_schedule(run) for run in runs)
 
     async def _wait_for_readers(self) -> None:
         ends_s = self.around.loop.time() + STALL_S
