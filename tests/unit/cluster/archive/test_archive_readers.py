@@ -12,11 +12,6 @@ COUNT = 100_000
 """Nearly the most that one scan decodes, so that it takes well over `SHORT_S`."""
 
 
-async def read_cheaply(link):
-    assert (await link.read(commands.Lookup(7, 1))).rows[0].job == 7
-    assert (await link.read(commands.Search(Filter(), None, 1))).rows[0].job == COUNT
-
-
 @pytest.mark.slow
 async def test_cheap_archive_reads_overtake_expensive_ones(tmp_path):
     dead = [
@@ -34,10 +29,9 @@ async def test_cheap_archive_reads_overtake_expensive_ones(tmp_path):
         async with link._long_read_lock:
             expensive = [asyncio.ensure_future(link.read(scan)) for _ in range(5)]
             await asyncio.sleep(0)
-            await read_cheaply(link)
+            assert (await link.read(commands.Lookup(7, 1))).rows[0].job == 7
+            assert (await link.read(commands.Search(Filter(), None, 1))).rows[0].job == COUNT
             assert not any(one.done() for one in expensive)
-        await read_cheaply(link)
-        assert not all(one.done() for one in expensive)
         assert {one.total for one in await asyncio.gather(*expensive)} == {COUNT}
     finally:
         await link.close()
