@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from importlib.metadata import EntryPoint, version
+from importlib.metadata import EntryPoint
 
 import pytest
 from click.testing import CliRunner
@@ -11,6 +11,7 @@ from click.testing import CliRunner
 from timeball.client.cli import app, main, output
 from timeball.client.cli.commands import members
 from timeball.client.cli.options.types import DURATION
+from timeball.client.runtime.release import VERSION
 from timeball.cluster.state.schema.bounds import ATTEMPTS_KEPT
 
 CREATED = {"status": "created", "job_id": "7", "next_fires": ["2026-01-01T00:00:00Z"]}
@@ -355,8 +356,8 @@ def test_cli_accepts_several_urls(kit) -> None:
         assert call("cluster", "--url", dead, "--url", peer.url).exit_code == 0
 
 
-def test_version_flag_prints_the_distribution_version() -> None:
-    assert version("timeball") in call("--version").stdout
+def test_version_flag_prints_the_release_of_the_code() -> None:
+    assert VERSION in call("--version").stdout
 
 
 def test_commands_are_discovered_through_entry_points(monkeypatch) -> None:
