@@ -324,18 +324,17 @@ build/cost/.installed: $(PACKAGE_SOURCES)
 screenshot: $(TOOLS)
 	$(SCRIPT) tests/ui/screenshot.py
 
-# Upgrades real nodes and workers of earlier releases, and runs their tests against this code.
+# Upgrades real nodes and workers of earlier releases, and runs the previous manual's samples.
 # It needs the git history.
 test-upgrade: $(TOOLS) core-0
 	$(SCRIPT) -P tests/compatibility/digests/upgrade.py
-	$(SCRIPT) -m compatibility.released_tests.run --numprocesses=auto --dist=worksteal
+	$(SCRIPT) -m compatibility.previous_samples $(BY_FILE) 2
 	$(SCRIPT) -m compatibility.suspended.runs downgrade
 	$(SCRIPT) -m compatibility.suspended.scripts
-	$(SCRIPT) -m compatibility.live_data.compare
 
 # Adds this version to the compatibility tests (docs/reference/compatibility.md).
 record-release: $(TOOLS) core-0
-	$(SCRIPT) tests/compatibility/record_release.py
+	PYTHONPATH=tests:docs $(BIN)/python tests/compatibility/record_release.py
 
 # Pins the newest version of every dependency, so that a later release of one cannot break CI.
 # The oldest Python limits the versions. tests/project/test_distribution.py checks the others.

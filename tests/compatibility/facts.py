@@ -9,7 +9,6 @@ released may not gain one. A requirement may be dropped.
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
@@ -30,7 +29,7 @@ def breaking_changes(released: Interface, current: Interface) -> list[str]:
         changes += [
             f"{subject}: no longer true: {fact}"
             for fact in facts
-            if fact not in now and not fact.startswith(REQUIRES) and not _may_move(subject, fact)
+            if fact not in now and not fact.startswith(REQUIRES)
         ]
         changes += [
             f"{subject}: now {fact}"
@@ -38,11 +37,6 @@ def breaking_changes(released: Interface, current: Interface) -> list[str]:
             if fact.startswith(CALLER_OBLIGATIONS) and fact not in facts
         ]
     return changes
-
-
-def _may_move(subject: str, fact: str) -> bool:
-    """A step's own keyword-only fields follow those of a job, so each new option moves them."""
-    return subject.endswith(":NewStep") and bool(re.fullmatch(r"field \d+: (after|when)", fact))
 
 
 def unique(facts: Iterable[str]) -> list[str]:

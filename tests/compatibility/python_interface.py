@@ -1,9 +1,8 @@
-"""Describes the Python interface: exported names, import paths, members and arguments."""
+"""Describes the Python interface: the names, members and arguments that the reference shows."""
 
 from __future__ import annotations
 
 import ast
-import dataclasses
 import enum
 import functools
 import importlib
@@ -11,12 +10,11 @@ import inspect
 import re
 import runpy
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-import msgspec
-
 from compatibility.facts import Interface
+from sitegen import public_api, python_reference
 
 PUBLIC_MODULES = (
     "timeball.client",
@@ -30,7 +28,6 @@ PUBLIC_MODULES = (
     "timeball.client.runners",
     "timeball.client.sentry",
     "timeball.client.testing",
-    "timeball.wheel",
     "timeball",
     "timeball.testing",
 )
@@ -43,16 +40,32 @@ _MISSING = object()
 
 
 def exported_names() -> list[str]:
-    """Every public name as `module:name`, then the defining module of each client class."""
-    names, origins = [], []
-    for module_name in PUBLIC_MODULES:
-        module = importlib.import_module(module_name)
-        for name in getattr(module, "__all__", None) or _defined_in(module):
-            names.append(f"{module_name}:{name}")
-            value = getattr(module, name)
-            if inspect.isclass(value) and value.__module__.startswith("timeball.client"):
-                origins.append(f"{value.__module__}:{value.__name__}")
-    return list(dict.fromkeys(names + origins))
+    """Every name that a public module exports, as `module:name`."""
+    modules = map(importlib.import_module, PUBLIC_MODULES)
+    return [
+        f"{module.__name__}:{name}"
+        for module in modules
+        for name in getattr(module, "__all__", None) or _defined_in(module)
+    ]
+
+
+def documented() -> Interface:
+    """Describe what the Python reference shows, under each name that exports it."""
+    entries = python_reference.Reference().entries
+    shown = {(entry.name, id(entry.value)) for entry in entries}
+    names = [f"{entry.module}:{entry.name}" for entry in entries]
+    names += [x for x in exported_names() if (x.partition(":")[2], id(_resolve(x))) in shown]
+    described = describe(dict.fromkeys(names))
+    return {subject: facts for subject, facts in described.items() if not _is_internal(subject)}
+
+
+def _is_internal(subject: str) -> bool:
+    module, _, path = subject.partition(":")
+    name, _, member = path.partition(".")
+    if not member or member in PROTOCOLS:
+        return False
+    classes = _resolve(f"{module}:{name}").__mro__
+    return any(public_api.is_internal(cls.__name__, member) for cls in classes)
 
 
 def describe(names: Iterable[str]) -> Interface:
@@ -118,24 +131,20 @@ def _defined_in(module) -> list[str]:
 
 
 def _class_facts(cls: type) -> list[str]:
+    """The base classes of an exception, and the constructor as far as the reference shows it."""
     facts = []
     if issubclass(cls, BaseException):
         facts += [f"subclass of {base.__name__}" for base in cls.__mro__[1:-1]]
-    fields = _field_names(cls)
-    has_init = any("__init__" in vars(base) for base in _own_classes(cls))
-    if (fields or has_init) and not issubclass(cls, enum.Enum):
+        if cls.__name__ not in public_api.RAISED_BY_USERS:
+            return facts
+    if cls.__name__ in public_api.CREATED_BY_TIMEBALL or issubclass(cls, enum.Enum):
+        return facts
+    if any("__init__" in vars(base) for base in _own_classes(cls)):
+        parameters = inspect.signature(cls).parameters.values()
+        facts += _argument_facts(x for x in parameters if x.name not in public_api.TEST_ARGUMENTS)
+    elif hasattr(cls, "__struct_fields__") or hasattr(cls, "_fields"):
         facts += _argument_facts(inspect.signature(cls).parameters.values())
-    # A keyword-only field has a position too, in `astuple`.
-    return facts + [f"field {at}: {name}" for at, name in enumerate(fields)]
-
-
-def _field_names(cls: type) -> Sequence[str]:
-    """The fields of a struct, dataclass or named tuple, in their order."""
-    if dataclasses.is_dataclass(cls):
-        return [field.name for field in dataclasses.fields(cls)]
-    if issubclass(cls, msgspec.Struct):
-        return cls.__struct_fields__
-    return getattr(cls, "_fields", ()) if issubclass(cls, tuple) else ()
+    return facts
 
 
 def _own_classes(cls: type) -> list[type]:

@@ -1,8 +1,10 @@
-"""Records the installed version as a release that all later versions must stay compatible with.
+"""Records the installed version as a release. Run `make record-release` on the release commit.
 
-Run `make record-release` on the release commit. It writes `releases/<version>/`: the interface as
-facts, the data directories of a three-node cluster, the records that those hold, and the digests of
-a sample application. Of the JSON files, it writes only what differs from the previous release.
+It adds `releases/<version>/`, which every later version must read: the data directories of a
+three-node cluster, the records that those hold, the layout of stored records, and the digests of a
+sample application. Of its JSON files, it writes only what differs from the previous release.
+
+It also replaces `interface/`, with which only the next release is compared.
 """
 
 from __future__ import annotations
@@ -16,7 +18,13 @@ from pathlib import Path
 
 import aiohttp
 
-from compatibility import python_interface, recorded_releases, sample_data, server_interface
+from compatibility import (
+    previous_interface,
+    python_interface,
+    recorded_releases,
+    sample_data,
+    server_interface,
+)
 from compatibility.digests.processes import record_digests
 from timeball.client.runtime.release import VERSION
 from timeball.cluster.dev.local_cluster import LocalCluster
@@ -63,8 +71,11 @@ def main() -> None:
         sys.exit(f"{target} exists and must not change: raise `VERSION` in release.py first")
     with tempfile.TemporaryDirectory() as directory:
         files, archive = asyncio.run(record_cluster(Path(directory)))
-    files["python"] = python_interface.describe(python_interface.exported_names())
-    files |= {name: describe() for name, describe in server_interface.STATIC.items()}
+    interface = {name: describe() for name, describe in server_interface.STATIC.items()}
+    interface["python"] = python_interface.documented()
+    interface["metrics"] = files.pop("metrics")
+    previous_interface.replace(interface)
+    files["stored"] = server_interface.stored_records()
     files["digests"] = record_digests()
     target.mkdir(parents=True)
     for name, content in files.items():

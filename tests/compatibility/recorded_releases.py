@@ -1,6 +1,6 @@
 """Reads and writes `releases/`, where each release stores what differs from the one before.
 
-A part of a release, such as `python`, is a JSON object. Its file has the keys that are new or have
+A part of a release, such as `stored`, is a JSON object. Its file has the keys that are new or have
 changed, and null for those that are gone. A part that has not changed has no file.
 """
 

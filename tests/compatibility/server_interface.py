@@ -28,10 +28,14 @@ def command_line() -> Interface:
 
 
 def _commands(path: str, command: click.Command) -> Iterator[tuple[str, list[str]]]:
+    if command.hidden:
+        return
     facts = []
     arguments = [one for one in command.params if isinstance(one, click.Argument)]
     for parameter in command.params:
         if isinstance(parameter, click.Option):
+            if parameter.hidden:
+                continue
             names = [*parameter.opts, *parameter.secondary_opts]
             facts += [f"{'flag' if parameter.is_flag else 'option'} {name}" for name in names]
         else:
@@ -205,10 +209,5 @@ def _classes(annotation, base: type) -> Iterator[type]:
         yield annotation
 
 
-STATIC = {
-    "cli": command_line,
-    "http": http_api,
-    "config": configuration,
-    "stored": stored_records,
-}
-"""The parts that can be described without a running cluster, by the name of their file."""
+STATIC = {"cli": command_line, "http": http_api, "config": configuration}
+"""The parts of the interface that need no running cluster, by the name of their file."""

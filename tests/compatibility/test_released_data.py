@@ -15,7 +15,7 @@ import aiohttp
 import msgspec
 import pytest
 
-from compatibility import facts, recorded_releases, sample_data, server_interface
+from compatibility import previous_interface, recorded_releases, sample_data, server_interface
 from timeball.client.messages import Membership
 from timeball.cluster.config import load_settings
 from timeball.cluster.dev.local_cluster import free_ports
@@ -160,9 +160,9 @@ async def test_data_directories_of_a_release_open_with_their_records_and_metrics
             for path, record in recorded_releases.read(release, "records").items():
                 assert restricted(await api.get(path), record) == record, (node.me.name, path)
 
-        metrics = server_interface.metrics([await api.metrics() for api in nodes.values()])
-        changes = facts.breaking_changes(recorded_releases.read(release, "metrics"), metrics)
-        assert not changes, "\n".join(changes)
+        if release == recorded_releases.releases()[-1]:
+            metrics = server_interface.metrics([await api.metrics() for api in nodes.values()])
+            previous_interface.check("metrics", metrics)
 
         for work in recorded["open_work"].values():
             await finish_open_work(next(iter(nodes.values())), work)

@@ -22,8 +22,8 @@ def reference():
 
 
 def test_every_exported_name_is_in_the_reference_or_deliberately_left_out(reference):
-    # HTTP bodies are in the protocol reference, and the timing wheel is a part of the server.
-    modules = set(PUBLIC_MODULES) - {MESSAGES, "timeball.wheel"}
+    # HTTP bodies are in the protocol reference.
+    modules = set(PUBLIC_MODULES) - {MESSAGES}
     shown = {(entry.name, id(entry.value)) for entry in reference.entries}
     missing = []
     for module, name in (exported.split(":") for exported in exported_names()):

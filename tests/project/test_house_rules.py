@@ -78,9 +78,8 @@ def test_test_files_have_unique_names() -> None:
 
 def test_no_test_is_disabled_and_no_exception_is_silently_swallowed() -> None:
     quiet = re.compile(r"pytest\.mark\.(skip|xfail)\b|except( Exception| BaseException)?:\s*pass\b")
-    # The plugin marks the listed tests of earlier releases, none of today's.
-    exempt = (Path(__file__).resolve(), ROOT / "tests/compatibility/released_tests/plugin.py")
-    guilty = [p for p in (*SOURCES, *TESTS) if p not in exempt and quiet.search(p.read_text())]
+    here = Path(__file__).resolve()
+    guilty = [p for p in (*SOURCES, *TESTS) if p != here and quiet.search(p.read_text())]
     assert not guilty
 
 

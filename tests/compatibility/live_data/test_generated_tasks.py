@@ -1,6 +1,6 @@
-"""The tasks of `compare.py` run on this checkout, which needs no git history."""
+"""Generated durable tasks that read live data finish, or are refused."""
 
-from compatibility.live_data.compare import outcome_of
+from compatibility.live_data.outcomes import outcome_of
 
 
 def test_generated_tasks_finish_or_are_refused_and_are_the_same_each_time(tmp_path):
