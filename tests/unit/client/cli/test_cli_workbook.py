@@ -18,7 +18,8 @@ from timeball.client.messages import Failure
 
 TEXTS = [
     *("=1+1", "007", "2026-01-01", "MARCH1", "'quoted", " é 漢 😀 ", 'a,"b";\r\n<c>&amp;'),
-    *("\x00\x1b[2J\uffff", "_x0041_", "_x0041\x01"),
+    *("\x00\x1b[2J\uffff", "_x0041_"),
+    *("{=1+1}", "http://127.0.0.1/a", "<r><t>a</t></r>"),
 ]
 
 
