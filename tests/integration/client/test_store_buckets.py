@@ -183,7 +183,7 @@ def test_documented_settings_reach_the_bucket(server, monkeypatch, tmp_path, que
         ("s3://values?max_retries=3", {}, "option max_retries"),
         ("s3://values?root_certificate=/missing.pem", {}, "root_certificate"),
         ("s3://values", {"AWS_CA_BUNDLE": "/missing.pem"}, "AWS_CA_BUNDLE"),
-        ("s3://values", {"AWS_PROFILE": "missing"}, "AWS_PROFILE"),
+        ("s3://values", {"AWS_PROFILE": "missing"}, "profile .missing."),
         ("s3://values", {"AWS_USE_FIPS_ENDPOINT": "true"}, "AWS_USE_FIPS_ENDPOINT"),
         (
             "s3://values?endpoint=http://[::1]",
@@ -201,8 +201,7 @@ def test_a_setting_that_cannot_work_is_named(monkeypatch, url, variables, named)
         Store(url)
 
 
-def test_a_profile_says_that_it_requires_boto3(monkeypatch):
+def test_s3_names_the_extra_that_has_botocore(monkeypatch):
     monkeypatch.setitem(sys.modules, "botocore.session", None)
-    monkeypatch.setenv("AWS_PROFILE", "work")
-    with pytest.raises(ValueError, match="AWS_PROFILE requires boto3"):
+    with pytest.raises(ValueError, match=r"timeball\[store\]"):
         Store("s3://values")

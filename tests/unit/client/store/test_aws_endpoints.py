@@ -1,7 +1,6 @@
 """Which endpoint the AWS variables and files select. Signing a URL shows it, and sends nothing."""
 
 import os
-import sys
 from datetime import timedelta
 
 import botocore.session
@@ -73,38 +72,32 @@ def test_bucket_has_the_same_endpoint_as_in_boto3(open_bucket, config, variables
         (f"[default]\n{SERVICES.replace('s3', 'sqs')}[profile work]\n{OTHER}", {}, {}, AMAZON),
         ("[default]\nuse_fips_endpoint = true", {"AWS_USE_FIPS_ENDPOINT": "false"}, {}, AMAZON),
         ("[profile work]\nregion = eu-west-1", WORK, {}, AMAZON.replace("us-east", "eu-west")),
-        ("", WORK, {}, AMAZON),
-        (f"[profile ann's]\n{OTHER}", {}, {}, AMAZON),
-        ("# José\n[default]", {}, {}, AMAZON),
+        ("", {"AWS_REGION": "cn-north-1"}, {}, "https://s3.cn-north-1.amazonaws.com.cn"),
+        ("", {"AWS_REGION": "us-west-2"}, {"aws_region": "us-east-1"}, AMAZON),
+        ("", {"AWS_USE_DUALSTACK_ENDPOINT": "true"}, {}, AMAZON.replace("s3", "s3.dualstack")),
+        ("", {"AWS_ENDPOINT": RIGHT}, {}, RIGHT),
+        ("", {"AWS_ENDPOINT": WRONG, "AWS_ENDPOINT_URL": RIGHT}, {}, RIGHT),
+        ("", IGNORE | {"AWS_ENDPOINT_URL": WRONG}, {}, AMAZON),
     ],
 )
-def test_endpoint_is_chosen_without_boto3(
-    open_bucket, monkeypatch, config, variables, options, endpoint
+def test_url_variables_and_profile_choose_the_endpoint(
+    open_bucket, config, variables, options, endpoint
 ):
-    monkeypatch.setitem(sys.modules, "botocore.session", None)
     assert endpoint_of(open_bucket(config, variables | SIGNED, **options)) == endpoint
-
-
-def test_web_identity_uses_the_sts_endpoint_of_the_profile(open_bucket):
-    store = open_bucket(f"[default]\n{SERVICES.replace('s3', 'sts')}", SIGNED)
-    assert store.config["endpoint_url_sts"] == RIGHT
 
 
 @pytest.mark.parametrize(
     ("config", "variables", "named"),
     [
-        ("[default]\nservices = missing", {}, "services missing"),
+        ("[default]\nservices = missing", {}, "missing"),
         ("[default]\nuse_fips_endpoint = true", {}, "use_fips_endpoint"),
-        (f"[default]\ns3 =\n  {OTHER}", {}, "s3.endpoint_url"),
-        (f"[default]\nservices = own\n[services own]\ns3 =\n{OTHER}", {}, "indent"),
+        ("", {"AWS_USE_FIPS_ENDPOINT": "true", "AWS_REGION": "us-gov-west-1"}, "FIPS"),
+        ("", {"AWS_USE_FIPS_ENDPOINT": "true", "AWS_USE_DUALSTACK_ENDPOINT": "true"}, "FIPS"),
         (f"[default]\n{OTHER}ca_bundle = /missing.pem", {}, "ca_bundle"),
-        (f"[profile wrok]\n{OTHER}", WORK, "AWS_PROFILE"),
+        (f"[profile wrok]\n{OTHER}", WORK, r"profile \(work\)"),
         ("[default]\nsecret", {}, ".aws/config"),
-        ("", IGNORE | {"AWS_ENDPOINT_URL": WRONG}, "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS"),
+        ("", IGNORE | {"AWS_ENDPOINT_URL_S3": WRONG}, "AWS_ENDPOINT_URL_S3"),
         ("", {"AWS_ENDPOINT_URL_S3": ""}, "AWS_ENDPOINT_URL_S3"),
-        ("", {"AWS_ENDPOINT": RIGHT, "AWS_ENDPOINT_URL": WRONG}, "AWS_ENDPOINT and"),
-        ("", {"AWS_USE_DUALSTACK_ENDPOINT": "true"}, "AWS_USE_DUALSTACK_ENDPOINT"),
-        ("", {"AWS_REGION": "cn-north-1"}, "cn-north-1"),
     ],
 )
 def test_endpoint_setting_that_cannot_be_followed_is_named(open_bucket, config, variables, named):
@@ -114,9 +107,25 @@ def test_endpoint_setting_that_cannot_be_followed_is_named(open_bucket, config, 
 
 
 @pytest.mark.parametrize(
-    "setting",
-    ["use_dualstack_endpoint", "s3 =\n use_dualstack_endpoint", "s3 =\n use_accelerate_endpoint"],
+    ("variables", "options", "key"),
+    [
+        ({}, {}, "from-file"),
+        (SIGNED, {}, "from-variable"),
+        (SIGNED, {"profile": "default"}, "from-file"),
+        (SIGNED, {"access_key_id": "from-url", "secret_access_key": "secret"}, "from-url"),
+    ],
 )
-def test_profile_with_another_route_to_the_same_bucket_gets_a_warning(open_bucket, caplog, setting):
-    assert endpoint_of(open_bucket(f"[default]\n{setting} = True", SIGNED)) == AMAZON
-    assert setting.split()[-1] in caplog.text
+def test_credentials_of_the_url_precede_variables_and_files(open_bucket, variables, options, key):
+    store = open_bucket(f"[default]\n{KEYS}{SERVICES}", variables, **options)
+    assert f"Credential={key}%2F" in obstore.sign(store, "GET", "key", timedelta(minutes=1))
+
+
+def test_missing_credentials_are_named_at_the_first_use(open_bucket):
+    store = open_bucket(f"[default]\n{SERVICES}", {})
+    with pytest.raises(Exception, match="no AWS credentials"):
+        endpoint_of(store)
+
+
+def test_standard_host_has_the_buckets_name_on_request(open_bucket):
+    store = open_bucket("", SIGNED, virtual_hosted_style_request="true")
+    assert endpoint_of(store).startswith("https://values.s3.us-east-1.amazonaws.com/key?")
