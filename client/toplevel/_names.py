@@ -8,7 +8,8 @@ can stop waiting for it, and its answer still serves the next caller.
     fresh                   uses them
     old, or just failed     starts a lookup, and uses the old ones unless the answer comes quickly
 
-Old addresses outlast a lookup that fails, unless its answer is that the name does not exist.
+Old addresses outlast every lookup that fails, even if it calls the name unknown. glibc says that
+of every name during an outage, if a source such as `myhostname` follows `dns` in nsswitch.conf.
 """
 
 from __future__ import annotations
@@ -159,7 +160,7 @@ class _Name:
             self.answer = _getaddrinfo(self._host, self._port)
             self.fresh_until_s = _now_s() + FRESH_S
         except Exception as error:  # noqa: BLE001 (the callers raise it)
-            if _is_unknown_name(error) or not isinstance(self.answer, list):
+            if not isinstance(self.answer, list):
                 # `fresh_until_s` stays in the past, so the next connection looks the name up again.
                 self.answer = error
         self._took_s = _now_s() - lookup.began_s
@@ -210,12 +211,6 @@ def _is_address(host: str) -> bool:
     except ValueError:
         return False
     return True
-
-
-def _is_unknown_name(error: Exception) -> bool:
-    """Whether a name server has said so. The old address may then belong to someone else."""
-    unknown = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
-    return isinstance(error, socket.gaierror) and error.errno in unknown
 
 
 def _now_s(clock: Callable[[], float] = time.monotonic) -> float:

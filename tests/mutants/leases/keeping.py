@@ -34,7 +34,7 @@ RULES = (
         "failed-lookup-forgets-the-addresses",
         "A connection uses a name's old addresses while its lookups fail.",
         "client/toplevel/_names.py::_Name._look_up",
-        "if _is_unknown_name(error) or not isinstance(self.answer, list):",
+        "if not isinstance(self.answer, list):",
         "if True:",
         ["test_old_addresses_serve_while_the_resolver_does_not"],
     ),

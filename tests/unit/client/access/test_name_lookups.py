@@ -43,6 +43,7 @@ class Resolver:
         self.answers = threading.Event()
         self.answers.set()
         self.error = None
+        self.address = "127.0.0.1"
         self.asked = []
 
     def __call__(self, host, port, *arguments, **options):
@@ -51,7 +52,8 @@ class Resolver:
             assert self.answers.wait(60)
             if self.error is not None:
                 raise self.error
-        return _getaddrinfo("127.0.0.1", port, *arguments, **options)
+            host = self.address
+        return _getaddrinfo(host, port, *arguments, **options)
 
 
 @pytest.fixture
@@ -157,8 +159,13 @@ async def test_clients_of_a_process_share_an_answer(resolver, host, url, call, m
 
 @pytest.mark.parametrize(
     "error",
-    [None, socket.gaierror(socket.EAI_AGAIN, "try again"), OSError(24, "Too many open files")],
-    ids=["silent", "failing", "no files"],
+    [
+        None,
+        socket.gaierror(socket.EAI_AGAIN, "try again"),
+        socket.gaierror(socket.EAI_NONAME, "Name or service not known"),
+        OSError(24, "Too many open files"),
+    ],
+    ids=["silent", "failing", "unknown name", "no files"],
 )
 async def test_old_addresses_serve_while_the_resolver_does_not(
     resolver, host, port, url, call, error
@@ -168,14 +175,25 @@ async def test_old_addresses_serve_while_the_resolver_does_not(
     resolver.error = error
     if error is None:
         resolver.answers.clear()
+    else:
+        _names._name(host, port).refresh().ended.result()
     assert (await call(url)).node == "a"
 
 
-async def test_name_that_no_longer_exists_loses_its_addresses(resolver, host, port, url, call):
-    await call(url)
-    _names.expire(host, port)
+async def test_name_that_returns_with_a_new_address_is_followed(resolver, host, port, url, call):
+    """A pod's name is unknown while it is being replaced."""
+    resolver.address = "::1"  # nothing listens there
+    await _names.resolve(host, port, limit_s=10)
     resolver.error = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-    _names._name(host, port).refresh().ended.result()
+    with pytest.raises(Unavailable):
+        await call(url, timeout_ms=300)
+    resolver.error = None
+    resolver.address = "127.0.0.1"
+    assert (await call(url)).node == "a"
+
+
+async def test_name_that_was_never_known_is_reported(resolver, url, call):
+    resolver.error = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
     with pytest.raises(Unavailable, match="Name or service not known"):
         await call(url, timeout_ms=300)
     resolver.error = None
@@ -183,15 +201,14 @@ async def test_name_that_no_longer_exists_loses_its_addresses(resolver, host, po
 
 
 async def test_answer_is_not_fresh_once_a_test_replaces_the_resolver(
-    resolver, url, call, monkeypatch
+    resolver, host, url, call, monkeypatch
 ):
     await call(url)
-    failing = Resolver()
-    failing.error = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-    monkeypatch.setattr(socket, "getaddrinfo", failing)
-    monkeypatch.setattr(_names, "QUICK_S", 60)  # a busy machine starts the lookup late
-    with pytest.raises(Unavailable, match="Name or service not known"):
-        await call(url, timeout_ms=1_000)
+    replacement = Resolver()
+    monkeypatch.setattr(socket, "getaddrinfo", replacement)
+    await call(url)
+    join_lookups()
+    assert replacement.asked == [host]
 
 
 async def test_other_nodes_are_looked_up_before_a_failover_needs_them(resolver, url, port, call):
