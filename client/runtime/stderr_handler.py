@@ -8,6 +8,7 @@ lines that follow it meanwhile, and then ends.
 from __future__ import annotations
 
 import logging
+import os
 import select
 import sys
 import threading
@@ -109,6 +110,8 @@ def _has_room(stream: TextIO, text: str) -> bool:
         descriptor = index(stream.fileno())
     except (AttributeError, OSError, TypeError, ValueError):  # it is no file, such as `StringIO`
         return True
+    if os.isatty(descriptor):  # a terminal counts as writable while it has room for one byte
+        return False
     try:
         _, writable, _ = select.select([], [descriptor], [], 0)
     except (OSError, ValueError):  # Windows can tell this only of sockets

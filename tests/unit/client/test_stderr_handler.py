@@ -8,6 +8,8 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from timeball.client.runtime import stderr_handler
 from timeball.client.runtime.stderr_handler import StderrHandler
 
@@ -36,6 +38,42 @@ def test_lines_beyond_the_backlog_are_dropped_and_counted(monkeypatch):
             "later",
         ]
     assert "timeball-stderr" not in [thread.name for thread in threading.enumerate()]
+
+
+@pytest.fixture
+def terminal():
+    """A real terminal: the stream that programs write to, and the one that shows their output."""
+    if not hasattr(os, "openpty"):
+        pytest.skip("this system has no pseudo-terminals")
+    screen, device = os.openpty()
+    with open(device, "w") as stream, open(screen) as shown:
+        yield stream, shown
+
+
+def test_unread_terminal_stops_no_caller_and_later_shows_every_line_in_order(terminal, monkeypatch):
+    stream, shown = terminal
+    monkeypatch.setattr(sys, "stderr", stream)
+    handler = StderrHandler()
+    lines = [f"{number} {'x' * 3_000}" for number in range(100)]
+    caller = threading.Thread(target=lambda: [log(handler, line) for line in lines])
+    caller.start()
+    caller.join(20)
+    was_stopped = caller.is_alive()
+    assert [shown.readline().rstrip() for _ in lines] == lines
+    caller.join()
+    handler.flush()
+    assert not was_stopped
+
+
+def test_terminal_that_is_read_shows_log_lines_and_printed_ones_in_order(terminal, monkeypatch):
+    stream, shown = terminal
+    monkeypatch.setattr(sys, "stderr", stream)
+    monkeypatch.setattr(stderr_handler, "_WAIT_S", 20)  # a busy machine starts the thread late
+    handler = StderrHandler()
+    for number in range(50):
+        log(handler, f"logged {number}")
+        os.write(stream.fileno(), b"printed\n")
+        assert shown.readline() + shown.readline() == f"logged {number}\nprinted\n"
 
 
 def test_stream_without_a_descriptor_is_written_at_once(monkeypatch):
