@@ -57,7 +57,7 @@ from timeball.cluster.state.schema.definitions import (
     Window,
 )
 from timeball.cluster.state.schema.erasures import ErasedItem
-from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SUPPORTED_LEVEL
+from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SERVED_LEVEL, SUPPORTED_LEVEL
 from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
 from timeball.cluster.state.schema.operations import (
     INSTRUCTIONS,
@@ -135,13 +135,11 @@ from timeball.wheel import TimeBuckets
 
 HERE = Path(__file__).parent
 EPOCH_MS = 1_764_480_000_000
-RELEASED_LEVEL = 22
-"""The highest feature level that has been released."""
 ENTRIES = 800
 BULK_ENTRIES = 80
 DURABLE_ENTRIES = 300
 UPGRADE_AT = 100
-"""The journal starts at the first level, like an upgraded cluster's, and is raised here."""
+"""The journal starts at the previous release's level, like an upgraded cluster's, until here."""
 REWINDS_AT = (120, 400, 650)
 """Here the clock, and log time with it, is set back."""
 SETTINGS = ClusterSettings(
@@ -260,7 +258,7 @@ class Recorder:
         """Leases that were granted at some time, whether or not they have ended."""
 
     def record(self, count: int) -> None:
-        self.apply(1, [Lead("a", SETTINGS)])
+        self.apply(1, [Lead("a", SETTINGS), RaiseLevel(FIRST_LEVEL, SERVED_LEVEL)])
         index = 1
         while len(self.entries) < count:
             index += self.rng.choice([1, 1, 1, 2])  # barriers carry nothing for the state
@@ -270,7 +268,7 @@ class Recorder:
             ]
             operations = [one for one in operations if one.required_level() <= self.machine.level]
             if len(self.entries) == UPGRADE_AT:
-                operations.append(RaiseLevel(FIRST_LEVEL, SUPPORTED_LEVEL))
+                operations.append(RaiseLevel(SERVED_LEVEL, SUPPORTED_LEVEL))
             if len(self.entries) in REWINDS_AT:
                 self.now_ms -= self.rng.choice([4_000, 15_000])
                 operations = [RewindLogTime(self.now_ms)]
@@ -1374,7 +1372,7 @@ def load(path: Path) -> list[tuple[int, bytes]]:
 
 
 def main() -> None:
-    assert SUPPORTED_LEVEL > RELEASED_LEVEL, "the journal of a released level stays as it is"
+    assert SUPPORTED_LEVEL > SERVED_LEVEL, "the journal of a released level stays as it is"
     journal = HERE / f"level-{SUPPORTED_LEVEL}.journal"
     recorder = Recorder(seed=SUPPORTED_LEVEL)
     recorder.record(ENTRIES)
