@@ -138,10 +138,10 @@ def pages_under(entry: object) -> list[str]:
     return [path for each in entry for path in pages_under(each)]
 
 
-def test_every_page_is_once_in_the_navigation_except_early_upgrades() -> None:
+def test_every_page_is_once_in_the_navigation() -> None:
     listed = pages_under(navigation(MANUAL))
     assert [path for path in listed if listed.count(path) > 1] == []
-    assert MANUAL.keys() - listed == {"upgrading-early-releases.md"}
+    assert MANUAL.keys() - listed == set()
 
 
 def pages_of_the_manual() -> list[Path]:
