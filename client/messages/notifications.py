@@ -25,6 +25,9 @@ NameFilter = Annotated[
 NOTIFICATION_QUEUE = "notifications"
 MAIL_TASK = "timeball.notify.mail"
 SLACK_TASK = "timeball.notify.slack"
+COMMAND_TASK = "timeball.command"
+OWN_TASKS = frozenset({MAIL_TASK, SLACK_TASK, COMMAND_TASK})
+"""The tasks that come with Timeball. Only an admin may create or change their jobs."""
 # It allows no space, comma or line break, because the addresses are joined into a mail header.
 MAIL_ADDRESS = r"\A[A-Za-z0-9_!#%&'*+/=^{|}~.-]{1,64}(@[A-Za-z0-9_.-]{1,255})?\Z"
 """An address, or the name of a user of the mail server's machine."""

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from timeball.client.handlers.context import ExecutionContext, NonRetryable, current_execution
-from timeball.client.messages import Delivery, clip
+from timeball.client.messages import COMMAND_TASK, Delivery, clip
 from timeball.client.runners.attempt import environment
 from timeball.client.runners.command import CommandExecutor
 from timeball.client.runners.process_group import SHELL, ProcessGroup
@@ -25,7 +25,6 @@ from timeball.client.tasks.envelope import envelope_of
 if TYPE_CHECKING:
     from pwd import struct_passwd
 
-TASK = "timeball.command"
 COMMANDS_TAG = "run-commands"
 USER_TAG = "run-as:"
 USER_NAME = re.compile(r"\w[\w.@-]{0,31}", re.ASCII)
@@ -57,7 +56,7 @@ class Command(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fi
     @staticmethod
     def of(payload: object) -> Command | None:
         """Return the command whose `payload` this is exactly, or None."""
-        if not isinstance(payload, dict) or payload.get("task") != TASK:
+        if not isinstance(payload, dict) or payload.get("task") != COMMAND_TASK:
             return None
         try:
             command = msgspec.convert(payload.get("args"), Command)
@@ -69,7 +68,7 @@ class Command(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fi
 
     def payload(self) -> dict[str, Any]:
         """Return the payload of a job that runs this command."""
-        return {"task": TASK, "args": msgspec.to_builtins(self)}
+        return {"task": COMMAND_TASK, "args": msgspec.to_builtins(self)}
 
     def requires(self) -> tuple[str, ...]:
         """Return the worker tags that such a job must require."""
@@ -111,7 +110,7 @@ class JobCommandRunner(CommandExecutor):
         async def run(**_command: Any) -> Any:
             return await self(current_execution())
 
-        return Task(run, name=TASK, options={"queue": queue})
+        return Task(run, name=COMMAND_TASK, options={"queue": queue})
 
     async def __call__(self, context: ExecutionContext) -> Any:
         """Run a job's command. It gets no durable calls, which would act with the worker's key."""

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from timeball.client.api.client import Client
 from timeball.client.api.stored_values import holds_values, persistently
+from timeball.client.definitions.headers import is_call
 from timeball.client.definitions.sensitive import arguments_in
 from timeball.client.errors import TooLarge
 from timeball.client.handlers.context import MASKER_NOTE, ExecutionCancelled, NonRetryable
@@ -29,6 +30,7 @@ from timeball.client.handlers.durable_methods import Snooze
 from timeball.client.handlers.soft_timeout.delivery import soft_timeout_deferred
 from timeball.client.messages import (
     MAX_LOADED_BYTES,
+    OWN_TASKS,
     CheckpointResult,
     CheckpointWrite,
     Delivery,
@@ -214,6 +216,9 @@ async def loaded(
         return await persistently(client, partial(method, value), check)
 
     payload = await load(client._load_payload, delivery.payload)
+    # Only an admin may call these, and the node could not see this call. No client sends it so.
+    if is_reference(delivery.payload) and is_call(payload) and payload["task"] in OWN_TASKS:
+        raise NonRetryable(f"a call of {payload['task']!r} must not be stored as a whole")
     durable = delivery.durable
     step = delivery.step
     if durable is not None:

@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.client import messages
-from timeball.client.messages import Notification, NotificationExample, clip
+from timeball.client.messages import COMMAND_TASK, Notification, NotificationExample, clip
 from timeball.cluster.config.settings import UI_PATH
 from timeball.cluster.maintenance.log_time import format_duration
 from timeball.cluster.search.arguments import arguments_of, marked, masked_payload
@@ -33,7 +33,6 @@ from timeball.cluster.wire.ids import encode_execution_id, encode_workflow_id
 from timeball.cluster.wire.timestamps import render_timestamp
 
 WITHHELD = "(not shown, because the job has sensitive arguments)"
-_COMMAND_TASK = "timeball.command"
 _MAX_MESSAGE = 400
 _MAX_OUTPUT_BYTES = 2_000
 _MAX_PAYLOAD_BYTES = 60_000
@@ -93,7 +92,7 @@ def rewritten_name(job: Job | None) -> str:
 def _arguments(state: StateMachine, execution: Execution) -> str:
     """A crontab's job shows its command, and not its variables, which may be secrets."""
     payload = marked_payload(state, execution)
-    args = arguments_of(payload) if options_of(execution).task == _COMMAND_TASK else None
+    args = arguments_of(payload) if options_of(execution).task == COMMAND_TASK else None
     command = args.get("command") if isinstance(args, dict) else None
     return _shortened(command) if isinstance(command, str) else summarize(payload)
 

@@ -9,7 +9,7 @@ from typing import Any, Final, cast
 
 from msgspec.structs import replace
 
-from timeball.cluster.api.auth.permissions import Permission, Principal
+from timeball.cluster.api.auth.permissions import ADMIN, Permission, Principal
 from timeball.cluster.api.calls import store_barrier
 from timeball.cluster.api.calls.auditing import Auditor, AuditRule
 from timeball.cluster.api.calls.consistency import wait_until_fresh
@@ -89,6 +89,9 @@ class ApiCall(ScopedCall):
     def may(self, permission: Permission) -> bool:
         """Return whether the caller has a permission beyond the one that its endpoint requires."""
         return self.principal is None or self.principal.has(permission)
+
+    def is_admin(self) -> bool:
+        return self.may(ADMIN)
 
     def require(self, permission: Permission) -> None:
         """Raise PermissionDenied unless the caller has a permission."""

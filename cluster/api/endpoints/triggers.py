@@ -355,10 +355,12 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
         raise Overloaded(detail, retry_after_ms=RETRY_MS)
     copy = copy_of(call, job, job.options, payload)
     warnings: list[str] = []
-    if body.args or body.remove or body.payload is not msgspec.UNSET:
+    is_edited = bool(body.args or body.remove) or body.payload is not msgspec.UNSET
+    if is_edited:
         limits, key, warnings = keys_after_edit(services.state, job, payload)
         copy = replace(copy, limits=limits, batch=copy.batch and replace(copy.batch, key=key))
     parser = JobParser(call, request_id, checksummed=True)
+    parser.is_copy = not is_edited
     parsed = parser.build(copy, "", app=job.options.app)
     pending = PendingCreate(
         call, request_id, parsed=parsed, checksum=parser.checksum, warnings=[*warnings, *of_run]

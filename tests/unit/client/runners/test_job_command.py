@@ -5,16 +5,20 @@ import os
 import subprocess
 from unittest import mock
 
+import msgspec
 import pytest
 from click.testing import CliRunner
 
-from timeball.client import ExecutionContext
+from support.auth_nodes import AuthNodes
+from support.raft_harness import virtual
+from timeball.client import ExecutionContext, Worker
 from timeball.client.cli import main
-from timeball.client.messages import Delivery
+from timeball.client.messages import STORED_KEY, STORED_MARK, Delivery
 from timeball.client.runners import job_command, process_group
 from timeball.client.runners.command import CommandTimedOut
 from timeball.client.runners.job_command import Command, CommandNotStarted, JobCommandRunner
 from timeball.client.testing import SyncVirtualCluster
+from timeball.cluster.http.messages import Request
 
 pwd = pytest.importorskip("pwd", reason="needs Unix: it runs shell commands")
 
@@ -130,3 +134,19 @@ def test_only_a_worker_for_commands_and_for_that_user_can_claim_the_job():
 
         assert claimed([]) == []
         assert claimed(JobCommandRunner().tags) == ["b", "c"]
+
+
+@virtual
+async def test_worker_refuses_a_command_that_the_node_could_not_see(tmp_path):
+    nodes = await AuthNodes().start()
+    key = await nodes.create_key("web", "submit")
+    call = msgspec.msgpack.encode(Command(f"touch {tmp_path}/ran").payload())
+    # This kind of reference holds its value, so it needs no access to a store.
+    reference = {STORED_KEY: STORED_MARK + b"=" + bytes(32) + call, "$bytes": len(call)}
+    headers = {"authorization": f"Bearer {key}", "content-type": "application/msgpack"}
+    body = msgspec.msgpack.encode({"queue": "cron", "payload": reference})
+    await (await nodes.serving()).application.handle(Request("POST", "/v1/jobs", "", headers, body))
+    async with Worker(nodes.client(), tasks=[JobCommandRunner().task("cron")]):
+        await asyncio.sleep(5)
+    assert not list(tmp_path.iterdir())
+    assert "must not be stored as a whole" in repr(await nodes.admin("GET", "/v1/dead"))

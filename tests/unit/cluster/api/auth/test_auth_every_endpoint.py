@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import json
 import re
 
+import msgspec
 import pytest
 
 from support.auth_nodes import (
@@ -18,8 +20,11 @@ from support.auth_nodes import (
     sample,
 )
 from support.raft_harness import virtual
+from timeball.client.messages import COMMAND_TASK, OWN_TASKS
+from timeball.cluster.api.encoding.payloads import LARGE_BODY_BYTES
 from timeball.cluster.api.openapi import build
 from timeball.cluster.api.routes import ENDPOINTS
+from timeball.cluster.http.messages import Request
 
 ROLES = ("submit", "work", "read", "operate", "backup", "admin")
 PUBLIC = {"getHealth", "getReadiness", "getInstance"}
@@ -296,3 +301,239 @@ async def test_every_endpoint_that_changes_something_is_audited(endpoint, caller
     action = "takeBackup" if endpoint.id == "recordNodeAction" else endpoint.id
     expected = [action] if is_audited and endpoint.id not in UNCHANGED else []
     assert [entry["action"] for entry in entries] == expected, reply
+
+
+# --- Timeball's own tasks --------------------------------------------------------------------
+
+ARGS = {"command": "id"}
+PLAIN = {"queue": "q", "payload": {"task": "plain", "args": ARGS}}
+OWNED = {"tags": ["managed-by:task:plain"], "schedule": HOURLY}
+"""What makes a job the schedule of the task `plain`."""
+
+
+def namings(task):
+    """Return each way in which the definition of a job names a task."""
+    call = {"task": task, "args": ARGS}
+    return {
+        "call": {"queue": "q", "payload": call},
+        "call with other keys": {"queue": "q", "payload": call | {"headers": {"a": "b"}, "x": 1}},
+        "field": {"queue": "q", "task": task, "payload": ARGS},
+        "reaction": PLAIN | {"on_end": {"task": task, "queue": "q"}},
+    }
+
+
+def requests_that_define(job):
+    """Return each request that carries the definition of a job, after the id of its endpoint."""
+    put = job | {"schedule": HOURLY}
+    flow = {"steps": {"a": job}}
+    flow_put = flow | {"queue": "q", "schedule": HOURLY}
+    message = {"idempotency_key": "k", "name": "m", "job": job}
+    hold = {"execution_id": "$execution_id", "token": "$token"}
+    declared = {"name": "q.new", "module": "m", "fingerprint": "1", "job": put}
+    change = {"name": "new", "queue": "q", "owners": []}
+    rows = [{"job": job}, {"workflow": flow}, {"message": message}]
+    rows += [{"schedule": change | {"job": each}} for each in (put, flow_put)]
+    requests = [
+        ("createJob", job),
+        ("createJobs", {"jobs": [PLAIN, job]}),
+        ("createWorkflow", flow),
+        ("sendMessage", message),
+        ("sendRequest", message | {"message_id": "m"}),
+        ("declareSchedules", {"jobs": [declared]}),
+        ("checkpointExecutions", {"items": [hold | {"name": "c", "kind": "call", "job": job}]}),
+    ]
+    for each in (put, flow_put):
+        requests.append(("putJob", each))
+        requests.append(("applySchedules", {"jobs": [{"name": "new", "job": each}]}))
+    for row in rows:
+        sent = {"rows": [row | {"key": "k" * 32}], "seen_index": 0}
+        requests.append(("sendOutboxRows", sent))
+    for follow_ups in ({"jobs": [job]}, flow):
+        requests.append(("completeExecution", {"token": "$token"} | follow_ups))
+        requests.append(("completeExecutions", {"items": [hold | follow_ups]}))
+    if job.keys() == {"queue", "payload"}:
+        requests += [(edit, {"payload": job["payload"]}) for edit in ("updateJob", "rerunJob")]
+    return requests
+
+
+def declaration(name, fingerprint="1", **definition):
+    task = {"name": name, "queue": "q", "fingerprint": fingerprint, "definition": definition}
+    return "declareTasks", {"tasks": [task], "force": True}
+
+
+def requests_that_lead_to(task):
+    """Return the series of requests that reach a task by declaring one, after its name."""
+    call = ("enqueueTask", {"args": {}})
+    reacting = declaration("plain", options={"on_end": {"task": task, "queue": "q"}})
+    return [
+        (task, [declaration(task), call]),
+        ("plain", [declaration("plain", alias_of=task), call]),
+        ("plain", [reacting, call]),
+    ]
+
+
+BY_ID = {endpoint.id: endpoint for endpoint in ENDPOINTS}
+ONLY_CHECK = {"checkSchedules", "checkDeclarations", "previewTask"}
+"""These take a definition, and create nothing."""
+ADMINS_ONLY = {"putNotificationRule"}
+NO_ADMIN = tuple(role for role in ROLES if role != "admin")
+
+
+def defines_jobs(kind, seen):
+    """Return whether a type, or one within it, has a job's payload or arguments."""
+    if id(kind) in seen:
+        return False
+    seen.add(id(kind))
+    fields = getattr(kind, "fields", ())
+    inner = [field.type for field in fields] + list(getattr(kind, "types", ()))
+    inner += [getattr(kind, name, None) for name in ("item_type", "value_type", "type")]
+    names = {field.name for field in fields}
+    return bool(names & {"payload", "args"}) or any(defines_jobs(x, seen) for x in inner if x)
+
+
+def test_table_has_every_endpoint_that_takes_the_definition_of_a_job():
+    found = {
+        endpoint.id
+        for endpoint in ENDPOINTS
+        if endpoint.body and defines_jobs(msgspec.inspect.type_info(endpoint.body), set())
+    }
+    requests = requests_that_define(PLAIN)
+    requests += [each for _, series in requests_that_lead_to("t") for each in series]
+    assert found == {name for name, _ in requests} | ONLY_CHECK | ADMINS_ONLY
+
+
+async def with_targets():
+    """Start a node that has a schedule and a lease, and return it with their ids."""
+    nodes = await AuthNodes().start()
+    await nodes.admin("POST", "/v1/jobs", PLAIN)
+    claim = {"queue": "q", "worker": "w", "lease_ms": 600_000}
+    (lease,) = (await nodes.admin("POST", "/v1/claims", claim))["executions"]
+    named = await nodes.admin("PUT", "/v1/jobs/by-name/old", {"queue": "q", "schedule": HOURLY})
+    return nodes, lease | {"job_id": named["job_id"], "name": "new"}
+
+
+async def send(nodes, key, name, body, ids):
+    """Make a request. A text such as "$token" in its body stands for that item of `ids`."""
+    endpoint = BY_ID[name]
+    body = json.loads(re.sub(r'"\$(\w+)"', lambda x: json.dumps(ids[x[1]]), json.dumps(body)))
+    return await nodes.ask(key, endpoint.method, endpoint.path.format(**ids), body)
+
+
+async def has_job_of(nodes, task):
+    """Return whether a job, a step or a reaction has the task."""
+    await asyncio.sleep(1)  # schedules follow their tasks in the background
+    jobs = (await nodes.admin("GET", "/v1/jobs"))["jobs"]
+    return task in repr([await nodes.admin("GET", f"/v1/jobs/{job['job_id']}") for job in jobs])
+
+
+async def try_every_role(task, requests, called=""):
+    """Make the requests with each role, and check that only those of an admin have an effect."""
+    nodes, ids = await with_targets()
+    ids["task"] = called
+    # The strongest key is first, because a refused completion ends the lease.
+    strongest = await nodes.create_key("strongest", *NO_ADMIN)
+    replies = [await send(nodes, strongest, *request, ids) for request in requests]
+    assert any(b"needs the role admin" in each.response.body for each in replies), replies
+    for role in NO_ADMIN:
+        key = await nodes.create_key(role, role)
+        for request in requests:
+            await send(nodes, key, *request, ids)
+    assert not await has_job_of(nodes, task), requests
+
+    nodes, ids = await with_targets()
+    key = await nodes.create_key("owner", "admin")
+    replies = [await send(nodes, key, *request, ids | {"task": called}) for request in requests]
+    assert await has_job_of(nodes, task), replies
+
+
+@pytest.mark.parametrize(
+    ("task", "naming"),
+    sorted({(COMMAND_TASK, x) for x in namings("")} | {(x, "call") for x in OWN_TASKS}),
+)
+@virtual
+async def test_only_an_admin_defines_a_job_of_an_own_task(task, naming):
+    for request in requests_that_define(namings(task)[naming]):
+        await try_every_role(task, [request])
+
+
+@pytest.mark.parametrize("task", sorted(OWN_TASKS))
+@virtual
+async def test_only_an_admin_reaches_an_own_task_by_a_declared_name(task):
+    for called, requests in requests_that_lead_to(task):
+        await try_every_role(task, requests, called)
+
+
+@virtual
+async def test_own_task_is_recognised_in_every_encoding():
+    nodes = await AuthNodes().start()
+    key = await nodes.create_key("web", "submit")
+    job = namings(COMMAND_TASK)["call"]
+    large = {"payload": job["payload"] | {"padding": "x" * LARGE_BODY_BYTES}}
+    bodies = [
+        ("json", rb'{"payload": {"t\u0061sk": "timeball\u002ecommand", "args": {}}}'),
+        ("json", b'{"payload": {"task": "plain", "args": {}, "task": "timeball.command"}}'),
+        ("json", msgspec.json.encode(large)),
+        ("msgpack", msgspec.msgpack.encode(job)),
+        ("msgpack", msgspec.msgpack.encode(large)),
+    ]
+    for form, body in bodies:
+        headers = {"authorization": f"Bearer {key}", "content-type": f"application/{form}"}
+        request = Request("POST", "/v1/jobs", "", headers, body)
+        assert (await nodes.nodes["a"].application.handle(request)).status == 403
+
+
+@virtual
+async def test_schedule_does_not_follow_a_declaration_to_an_own_task():
+    nodes, ids = await with_targets()
+    key = await nodes.create_key("strongest", *NO_ADMIN)
+    own = {"task": COMMAND_TASK, "queue": "q", "name": "new"}
+    requests = [
+        declaration("plain"),
+        ("putJob", PLAIN | OWNED | {"of_task": own | {"task": "plain"}}),
+        # A task that stops being an alias takes over the schedules of the one that it stood for.
+        declaration(COMMAND_TASK, alias_of="plain"),
+        declaration(COMMAND_TASK, "2"),
+        ("putJob", PLAIN | OWNED | {"of_task": own}),
+    ]
+    for request in requests:
+        assert (await send(nodes, key, *request, ids)).status < 300
+        assert not await has_job_of(nodes, COMMAND_TASK), request
+
+
+@virtual
+async def test_confirmed_schedule_cannot_record_an_own_task_for_a_later_rollback():
+    nodes, ids = await with_targets()
+    key = await nodes.create_key("strongest", *NO_ADMIN)
+    for job, status in ((PLAIN, 200), (namings(COMMAND_TASK)["call"], 403)):
+        request = dict(requests_that_define(job))["declareSchedules"]
+        assert (await send(nodes, key, "declareSchedules", request, ids)).status == status
+
+
+@pytest.mark.parametrize("naming", ["call", "reaction", "step"])
+@virtual
+async def test_admins_schedule_of_an_own_task_runs_for_others_but_does_not_change(naming):
+    nodes = await AuthNodes().start()
+    key = await nodes.create_key("strongest", *NO_ADMIN)
+    jobs = namings(COMMAND_TASK)
+    job = jobs.get(naming) or {"queue": "q", "steps": {"a": jobs["call"]}}
+    named = await nodes.admin("PUT", "/v1/jobs/by-name/new", job | {"schedule": HOURLY})
+    ids = named | {"name": "new"}
+    often = {"schedule": HOURLY | {"interval_ms": 1_000}}
+    other = {"queue": "q", "steps": {"a": PLAIN}} if naming == "step" else PLAIN
+    changes = [("updateJob", often), ("putJob", other | often)]
+    if naming != "step":
+        changes.append(("rerunJob", {"args": {"command": "other"}}))
+    for change in changes:
+        assert (await send(nodes, key, *change, ids)).status == 403, change
+
+    await asyncio.sleep(3_601)
+    claim = {"queue": "q", "worker": "w"}
+    (run,) = (await nodes.ask(key, "POST", "/v1/claims", claim)).body["executions"]
+    assert run["payload"]["args"] == ARGS
+    failure = {"token": run["token"], "non_retryable": True}
+    allowed = [("failExecution", failure), ("triggerJob", {}), ("pauseJob", {})]
+    if naming != "step":
+        allowed += [("rerunJob", {}), ("continueExecution", {})]
+    for request in (*allowed, ("cancelJob", {})):
+        reply = await send(nodes, key, *request, ids | {"execution_id": run["execution_id"]})
+        assert reply.status < 300, reply
