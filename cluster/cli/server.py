@@ -79,12 +79,9 @@ _log = logging.getLogger("timeball")
     help="Name of the node to run.",
 )
 @log_format_option
-@click.option("--check-host", is_flag=True, hidden=True)  # set by `timeball dev`
-@click.option("--lifeline", is_flag=True, hidden=True)  # likewise: stop when standard input ends
+@click.option("--lifeline", is_flag=True, hidden=True)  # for `dev`: stop when standard input ends
 @reporting_errors()
-def server(
-    config: Path | None, name: str | None, log_format: LogFormat, check_host: bool, lifeline: bool
-) -> None:
+def server(config: Path | None, name: str | None, log_format: LogFormat, lifeline: bool) -> None:
     """Run one node of a cluster.
 
     A single node needs no --config and --node. It keeps its data in TIMEBALL_DATA_DIR, and listens
@@ -95,10 +92,6 @@ def server(
     if MetadataStore(RealDisk(), settings.data_dir(name)).is_of_removed(name):
         raise CommandFailed(str(Removed(name)), EXIT_REMOVED)
     settings.node(name)
-    if check_host and settings.process.allowed_hosts is None:
-        # Any list turns the check of host names on. Without it, a web page could reach this keyless
-        # node by DNS rebinding.
-        settings = replace(settings, process=replace(settings.process, allowed_hosts=()))
     log_to_stderr(log_format, settings.process.log_level, name)
     faulthandler.enable(sys.__stderr__ or 2)  # msgspec crashes if it cannot grow its output buffer
     for warning in settings.warnings:
@@ -246,7 +239,7 @@ def dev(
         prepare_config(config, base_port)
         # If this directory exists, local clients use it as their object store.
         (data / DEVELOPMENT_STORE).mkdir(exist_ok=True)
-        cluster = LocalCluster(config, check_host=True, lifeline=read_end)
+        cluster = LocalCluster(config, lifeline=read_end)
         # Programs of this project read this file to find the cluster without an address.
         ports = (f"{node.http.port}\n" for node in cluster.settings.nodes)
         (data / DEV_PORTS_FILE).write_text("".join(ports), "ascii")

@@ -17,7 +17,12 @@ from timeball.cluster.config.address import Address, parse_address, parse_listen
 from timeball.cluster.config.environment import REFERENCE, Expander
 from timeball.cluster.config.schema import ConfigError, ConfigFile, NodeTable
 from timeball.cluster.config.settings import NodeSettings, Settings
-from timeball.cluster.config.validation import find_warnings, normalize_origins, validate
+from timeball.cluster.config.validation import (
+    find_warnings,
+    normalize_origins,
+    require_loopback,
+    validate,
+)
 
 MAX_SECRET_BYTES = 4096
 
@@ -45,8 +50,11 @@ def parse_toml(text: str, path: Path) -> dict[str, Any]:
 
 def settings_of(document: dict[str, Any], path: Path) -> Settings:
     """Validate the parsed file at `path`, without expanding variables. Raises ConfigError."""
-    settings = _build(_convert(document, path), path)
+    file = _convert(document, path)
+    settings = _build(file, path)
     validate(settings)
+    if file.auth is None:
+        require_loopback(settings)
     return settings
 
 

@@ -149,8 +149,8 @@ class Process(ConfigSection, frozen=True):
     from any other origin get 403."""
     allowed_hosts: tuple[str, ...] | None = None
     """Host names under which the node may be reached, to stop [DNS
-    rebinding](docs/reference/access.md#browsers). Without it, any name works, except with `timeball
-    dev`."""
+    rebinding](docs/reference/access.md#browsers). Default: only local names for a node without API keys
+    on loopback, and otherwise any."""
 
 
 class Archive(ConfigSection, frozen=True):
@@ -250,7 +250,8 @@ class Auth(ConfigSection, frozen=True):
     """`[auth]`: whether requests need an API key."""
 
     enabled: bool = True
-    """`false` turns the checks off and keeps the table."""
+    """`false` serves every caller as an admin, without a key. A file without `[auth]` is valid only
+    if its nodes listen on loopback."""
     keys: tuple[StaticKey, ...] = ()
     sso: SingleSignOn | None = None
 

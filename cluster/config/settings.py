@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -98,15 +97,17 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         """Whether a listen address of IPv4 stands for IPv6 too, on this machine."""
         return self.process.dual_stack and listen.host == "0.0.0.0" and socket.has_dualstack_ipv6()
 
-    def exposure_warning(self, nodes: Iterable[NodeSettings]) -> str | None:
-        """Name those of `nodes` that serve other machines without API keys; None if none does."""
-        exposed = [f"node {n.name} on {n.http_bind}" for n in nodes if not n.http_bind.is_loopback]
-        if self.auth is not None or not exposed:
-            return None
-        return (
-            f"no API key is required, so anyone who can reach {', '.join(exposed)} can read and"
-            " create jobs; add [auth] to the configuration, or listen on loopback"
-        )
+    def is_open(self, node: NodeSettings) -> bool:
+        """Whether a node serves other machines without API keys, as `auth.enabled = false` asks."""
+        return self.auth is None and not node.http_bind.is_loopback
+
+    def allowed_hosts(self, node: NodeSettings) -> tuple[str, ...] | None:
+        """Return the host names that a node serves besides its own, or None if it serves any."""
+        listed = self.process.allowed_hosts
+        if self.auth is not None or self.is_open(node) or node.directory_url:
+            return listed
+        # Only loopback protects this node, and a web page gets there by DNS rebinding.
+        return listed or ()
 
     def nodes_on_host_of(self, name: str) -> int:
         """Return how many members have the same host as this one, including itself."""

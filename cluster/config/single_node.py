@@ -54,10 +54,7 @@ def single_node_settings(environ: Mapping[str, str] = os.environ) -> Settings:
         nodes=(node,),
         queues=None,
         limits=_limits(environ),
-        process=Process(
-            data_dir=str(_data_dir(environ) / "{node}"),
-            allowed_hosts=None if key else (),  # or a proxy on this machine would expose it
-        ),
+        process=Process(data_dir=str(_data_dir(environ) / "{node}")),
         auth=Auth(keys=(_static_key(key),)) if key else None,
         warnings=() if key else (warning,),
     )

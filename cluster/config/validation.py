@@ -5,7 +5,6 @@ from __future__ import annotations
 import codecs
 import re
 from collections.abc import Iterable, Iterator
-from itertools import combinations
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -19,6 +18,10 @@ _HOST = r"[a-z0-9_-]+(?:\.[a-z0-9_-]+)*\.?"
 _ORIGIN = re.compile(rf"(https?)://({_HOST}|\[[0-9a-f:.]+\])(?::([0-9]{{1,5}}))?/?")
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 _MAX_PORT = 65_535
+_KEYS_OR_NONE = (
+    "add the lines that `timeball apikey generate --name admin` prints, or, to serve every caller "
+    "without a key, write `enabled = false` under `[auth]`"
+)
 
 
 def validate(settings: Settings) -> None:
@@ -39,12 +42,19 @@ def validate(settings: Settings) -> None:
         raise ConfigError(settings.path, "limits.idempotency_window_ms", detail)
 
 
+def require_loopback(settings: Settings) -> None:
+    """Raise ConfigError if a node of a file without `[auth]` would serve other machines."""
+    for node in settings.nodes:
+        if not node.http_bind.is_loopback:
+            detail = (
+                f"node {node.name} listens on {node.http_bind} without API keys, so anyone who "
+                f"reaches it would be an admin; {_KEYS_OR_NONE}"
+            )
+            raise ConfigError(settings.path, "auth", detail)
+
+
 def find_warnings(settings: Settings) -> Iterator[str]:
-    """Yield probable mistakes. They are not errors, because earlier releases accepted them."""
-    advertised = [address for node in settings.nodes for address in (node.raft, node.http)]
-    for one, other in combinations(advertised, 2):
-        if one.normalized() == other.normalized():
-            yield f"nodes: {one} and {other} are the same address; use another port for one"
+    """Yield probable mistakes. They are not errors, because a healthy cluster may have each."""
     size = len(settings.nodes)
     if size == 1:
         return  # the other mistakes only hurt nodes that must reach and trust each other
@@ -72,8 +82,7 @@ def _validate_nodes(settings: Settings) -> None:
     if not nodes:
         raise ConfigError(settings.path, "nodes", "add a [[nodes]] table for each node")
     _reject_duplicates(settings, "name", [node.name for node in nodes])
-    # Only equal spellings are an error. `find_warnings` reports the others.
-    advertised = [str(address) for node in nodes for address in (node.raft, node.http)]
+    advertised = [str(one.normalized()) for node in nodes for one in (node.raft, node.http)]
     _reject_duplicates(settings, "address", advertised)
     for index, node in enumerate(nodes):
         if node.raft_bind == node.http_bind:
@@ -134,7 +143,7 @@ def _validate_auth(settings: Settings) -> None:
         if any(key.name == other.name for other in keys[:index]):
             raise ConfigError(settings.path, f"{field}.name", f"{key.name!r} is used twice")
     if not any(key.role == "admin" for key in keys):
-        detail = 'add an [[auth.keys]] table with role = "admin", or nobody could manage API keys'
+        detail = f'no key has role = "admin", so nobody could manage API keys; {_KEYS_OR_NONE}'
         raise ConfigError(settings.path, "auth.keys", detail)
 
 

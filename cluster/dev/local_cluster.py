@@ -164,15 +164,12 @@ class LocalCluster:
     launcher: Sequence[str] = ()
     """A command that each node is started through, such as one that sets a limit."""
 
-    def __init__(
-        self, config: Path, *, check_host: bool = False, lifeline: int | None = None
-    ) -> None:
+    def __init__(self, config: Path, *, lifeline: int | None = None) -> None:
         """Load a configuration whose nodes are all on this machine.
 
-        With `check_host`, they reject foreign host names even without `process.allowed_hosts`.
         `lifeline` is the read end of a pipe, at whose end they stop.
         """
-        self._server_options = ["--check-host"] if check_host else []
+        self._server_options: list[str] = []
         self._stdin = asyncio.subprocess.DEVNULL
         if lifeline is not None:
             self._server_options.append("--lifeline")

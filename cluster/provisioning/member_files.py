@@ -64,8 +64,8 @@ def prepare_files(
     try:
         _, after = with_members(_read(path), before, membership.cluster_id, members)
     except ConfigError as error:
-        # A single node on loopback needs no secret. It reads a new one only when it starts.
-        if error.field != "secret":
+        # A single node on loopback needs no secret and no keys. It reads them only when it starts.
+        if error.field not in ("secret", "auth"):
             raise
         detail = f"{error.detail}; then restart the running node, and repeat this command"
         raise ConfigError(path, error.field, detail) from error
@@ -84,11 +84,7 @@ def update_config(path: Path, membership: Membership, node: str | None = None) -
     if text != old_text:
         # The file keeps its present mode. This one applies only to a new file.
         pem.replace_files([(path, text.encode(), pem.PRIVATE_MODE)])
-    if node is None:
-        return ""
-    if exposure := after.exposure_warning([after.node(node)]):
-        click.echo(f"Warning: {exposure}", err=True)
-    return _start_steps(after, node, text)
+    return "" if node is None else _start_steps(after, node, text)
 
 
 def _read(path: Path) -> str:

@@ -117,7 +117,6 @@ class Node:
             from timeball.cluster.tls.node_tls import NodeTls
 
             self.tls = NodeTls(settings, name)
-        self._exposure = settings.exposure_warning([self.me])
         # This gets the raw clock, because the guarded one hides the steps that it must report.
         self.clocks = ClockStepMonitor(wall_clock_ms, self.metrics.clock_stepped)
         self.stalls.observe_ms.append(self.metrics.loop_stall.observe_ms)
@@ -211,7 +210,7 @@ class Node:
         add(node_metrics.log_metrics, group.consensus, group.commit)
         add(node_metrics.storage_metrics, group.consensus)
         add(node_metrics.time_metrics, group.services, self.guarded_clock, self.stalls)
-        add(node_metrics.build_metrics, self._exposure is not None)
+        add(node_metrics.build_metrics, self.settings.is_open(self.me))
         add(node_metrics.state_metrics, group.state)
         add(node_metrics.expiry_metrics, group.expiries)
         add(node_metrics.event_metrics, group.event_log)
@@ -277,8 +276,6 @@ class Node:
             build_info.core(),
             build_info.allocator(),
         )
-        if self._exposure is not None:
-            _log.warning("%s", self._exposure)
 
     def _count_items(self) -> int:
         """Count the items of the containers that a backlog or a burst makes large."""
@@ -383,11 +380,11 @@ class Node:
 
 
 def _origin_policy(settings: Settings, member_list: MemberList, me: NodeSettings) -> OriginPolicy:
-    policy = OriginPolicy(settings.process.allowed_origins, settings.process.allowed_hosts)
+    policy = OriginPolicy(settings.process.allowed_origins, settings.allowed_hosts(me))
 
     def allow(nodes: Iterable[NodeSettings]) -> None:
         # Followers forward requests to the members' hosts, so those must pass the check of `Host`.
-        policy.allow_nodes(node.http.host for node in (me, *nodes))
+        policy.allow_nodes([node.http for node in (me, *nodes)])
 
     allow(member_list.nodes)
     member_list.on_change.append(allow)

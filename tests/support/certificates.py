@@ -63,6 +63,7 @@ def tls_settings(directory, *, mode="require", cluster="test", certificates=True
     for name in "abc":
         lines += ["[[nodes]]", f'name = "{name}"']
         lines += [f'raft = "{name}.test:7101"', f'http = "{name}.test:7001"']
+    lines += ["[auth]", "enabled = false"]
     directory.mkdir(exist_ok=True)
     (directory / "timeball.toml").write_text("\n".join([*lines, "[tls]", f'mode = "{mode}"']))
     settings = load_settings(directory / "timeball.toml")

@@ -19,6 +19,11 @@ HOUR_MS = 3_600_000
 DECADE_MS = 3_650 * 24 * HOUR_MS
 
 
+def open_unless_keyed(config):
+    """Say in a configuration without API keys that its nodes, which have host names, need none."""
+    return config if "[[auth.keys]]" in config else f"{config}\n[auth]\nenabled = false\n"
+
+
 class Nodes(Cluster):
     """Each member has a wall clock that is `skews[name]` ahead of the true time."""
 
@@ -46,7 +51,7 @@ class Nodes(Cluster):
             member = self.members[name]
             member.endpoint = Endpoint(self.wire, name)
             node = self.nodes[name] = Node(
-                parse_settings(self._config, Path("/data/timeball.toml")),
+                parse_settings(open_unless_keyed(self._config), Path("/data/timeball.toml")),
                 name,
                 wall_clock_ms=lambda name=name: self.true_ms() + self.skews[name],
                 clock=self.loop.time,

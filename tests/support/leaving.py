@@ -18,7 +18,7 @@ def unread_request(port: int, path: str, body: bytes) -> Iterator[socket.socket]
     host = "127.0.0.1"
     plain = socket.create_connection((host, port))
     with trusting_context().wrap_socket(plain, server_hostname=host) as connection:
-        head = f"POST {path} HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
+        head = f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
         head += WORKER.header_line
         connection.sendall(f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body)
         yield connection

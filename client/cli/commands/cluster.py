@@ -242,7 +242,7 @@ def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
         ("last backup", _backup_text(view)),
         ("attention", view.obstacle),
         ("clocks", view.clock_warning),
-        ("warning", view.security_warning),
+        ("api keys", view.security_warning),
         *(("members", warning) for warning in view.membership_warnings),
         ("configuration", view.config_warning),
         *((f"node {problem.node}", problem.text) for problem in view.problems),

@@ -5,18 +5,18 @@ request from another origin is rejected unless that origin is configured. Browse
 requests in headers that a page cannot forge; other clients send none of them and are not affected.
 
 With DNS rebinding, the attacker's own host name resolves to the node, so the request looks
-same-origin. Only its Host header gives it away. That check is optional, because a reverse proxy may
-send any Host.
+same-origin. Only its Host header gives it away. `Settings.allowed_hosts` says which nodes check it.
 """
 
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from http import HTTPStatus
 
 from timeball.client.errors import PermissionDenied
 from timeball.client.messages import clip
+from timeball.cluster.config.address import Address
 from timeball.cluster.config.settings import UI_PATH
 from timeball.cluster.http.messages import Request, Response
 
@@ -36,11 +36,14 @@ class OriginPolicy:
         self._hosts = None if hosts is None else _LOCAL_NAMES | {_name(host) for host in hosts}
         self._configured = self._hosts
         self.checks_host = hosts is not None
+        self.node_addresses: frozenset[str] = frozenset()
+        """Values of Host that are known to pass, so that most requests need no check."""
 
-    def allow_nodes(self, hosts: Iterable[str]) -> None:
+    def allow_nodes(self, addresses: Sequence[Address]) -> None:
         """Also accept the hosts of the current members, to which followers forward requests."""
         if self._configured is not None:
-            self._hosts = self._configured | {_name(host) for host in hosts}
+            self._hosts = self._configured | {_name(address.host) for address in addresses}
+            self.node_addresses = frozenset(map(str, addresses))
 
     def check(self, request: Request) -> str:
         """Return the origin to grant in the response, or "". Raises PermissionDenied."""

@@ -433,8 +433,6 @@ def _check_node(view: ClusterView) -> Iterator[Finding]:
         yield _of_cluster("warning", "The clocks disagree", view.clock_warning)
     if view.config_warning:
         yield _of_cluster("warning", f"Check the configuration of node {name}", view.config_warning)
-    if view.security_warning:
-        yield _of_cluster("warning", "No API key is required", view.security_warning)
 
 
 def _of_cluster(severity: Severity, title: str, detail: str) -> Finding:

@@ -199,7 +199,9 @@ class ApiApplication(Application):
         """Return the origin to grant, or "". Raises PermissionDenied; see `origins`."""
         headers = request.headers
         # Only browsers send these headers, so other clients skip the check.
-        if "origin" in headers or "sec-fetch-site" in headers or self._checks_host:
+        if "origin" in headers or "sec-fetch-site" in headers:
+            return self._origins.check(request)
+        if self._checks_host and headers.get("host") not in self._origins.node_addresses:
             return self._origins.check(request)
         return ""
 

@@ -15,6 +15,8 @@ raft_listen = "${OWN_ADDRESS}:7101"
 http_listen = "${OWN_ADDRESS}:7001"
 [process]
 data_dir = "/var/lib/${DATA}"
+[auth]
+enabled = false
 """
 
 

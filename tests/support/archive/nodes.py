@@ -5,7 +5,7 @@ import random
 import shutil
 from pathlib import Path
 
-from support.clock_nodes import Nodes
+from support.clock_nodes import Nodes, open_unless_keyed
 from support.raft_harness import Endpoint
 from timeball.cluster.archive.links import InlineLink, Location
 from timeball.cluster.archive.queries import END_MS, Filter, StatisticsQuery
@@ -75,7 +75,7 @@ class ArchiveNodes(Nodes):
             member = self.members[name]
             member.endpoint = Endpoint(self.wire, name)
             self.links[name] = link = GatedLink()
-            config = f"{self._config}[archive]\n{self.archive_settings[name]}"
+            config = f"{open_unless_keyed(self._config)}[archive]\n{self.archive_settings[name]}"
             node = self.nodes[name] = Node(
                 parse_settings(config, Path("/data/timeball.toml")),
                 name,

@@ -11,7 +11,7 @@ from timeball.cluster.config import parse_settings
 from timeball.cluster.dev.single_node_consensus import SingleNodeConsensus
 from timeball.cluster.server.node import Node
 
-CONFIG = 'name = "c"\nsecret = "a long enough secret"\n' + "".join(
+CONFIG = 'name = "c"\nsecret = "a long enough secret"\nauth.enabled = false\n' + "".join(
     f'[[nodes]]\nname = "{name}"\nraft = "{name}.test:7101"\nhttp = "{name}.test:7001"\n'
     for name in "abc"
 )

@@ -128,7 +128,6 @@ async def test_a_limited_key_learns_of_a_lost_quorum_from_the_responding_node():
         ({}, {"disk_state": "full"}, ["The disk of node b is full"]),
         ({}, {"memory_warning": "61 %"}, ["The cluster is low on memory"]),
         ({}, {"clock_warning": "2 s ahead"}, ["The clocks disagree"]),
-        ({}, {"security_warning": "exposed"}, ["No API key is required"]),
         ({}, {"version": "0.0.1"}, ["The nodes run different versions"]),
         (
             {},

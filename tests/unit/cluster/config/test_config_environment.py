@@ -148,17 +148,17 @@ def test_advertising_a_wildcard_to_other_nodes_is_a_warning():
         f'[[nodes]]\nname = "{name}"\nraft = "{name}:1"\nhttp = "{http}"\n'
         for name, http in (("b", "b:2"), ("c", "0.0.0.0:2"))
     )
-    (warning,) = parse_settings(text(tables=others), PATH).warnings
+    (warning,) = parse_settings(text(tables=f"{others}[auth]\nenabled = false"), PATH).warnings
     assert warning.startswith("nodes[2].http: other machines cannot connect to 0.0.0.0:2")
 
 
-def test_two_spellings_of_one_address_are_a_warning():
+def test_two_spellings_of_one_address_are_refused():
     others = "".join(
         f'[[nodes]]\nname = "{name}"\nraft = "{name}:1"\nhttp = "{http}"\n'
         for name, http in (("b", "localhost:2"), ("c", "127.0.0.1:2"))
     )
-    (warning,) = parse_settings(text(tables=others), PATH).warnings
-    assert warning.startswith("nodes: localhost:2 and 127.0.0.1:2 are the same address")
+    with pytest.raises(ConfigError, match=r"nodes: the address 127\.0\.0\.1:2 is used twice"):
+        parse_settings(text(tables=others), PATH)
 
 
 def check(*arguments, **environ):

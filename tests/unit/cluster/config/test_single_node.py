@@ -18,7 +18,7 @@ def test_node_without_a_key_listens_only_on_loopback():
     settings = single_node_settings(DATA | {"PORT": "8080"})
     (node,) = settings.nodes
     assert (str(node.http_bind), node.raft_bind.is_loopback) == ("127.0.0.1:8080", True)
-    assert (settings.auth, settings.process.allowed_hosts) == (None, ())
+    assert (settings.auth, settings.allowed_hosts(settings.nodes[0])) == (None, ())
     assert "TIMEBALL_ADMIN_KEY" in settings.warnings[0]
 
 
