@@ -202,13 +202,16 @@ class JoinMarker:
     `join = true`.
 
     It is a file beside the configuration and one beside the data directory; either is enough. The
-    configuration's directory is often read-only, and the other may be lost with the disk.
+    configuration's directory is often read-only, and the other may be lost with the disk. So the
+    systemd unit names a third, on the system's disk, in `TIMEBALL_JOIN_MARKER`.
     """
 
     def __init__(self, settings: Settings, name: str) -> None:
         config = settings.path.absolute()
         data = settings.data_dir(name).absolute()
-        self._paths = (Path(f"{config}.{name}.join"), Path(f"{data}.join"))
+        self._paths = [Path(f"{config}.{name}.join"), Path(f"{data}.join")]
+        if third := os.environ.get("TIMEBALL_JOIN_MARKER"):
+            self._paths.append(Path(third))
 
     def found(self) -> list[Path]:
         """Return the files that exist and can be seen."""

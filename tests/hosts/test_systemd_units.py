@@ -79,6 +79,18 @@ def test_node_reports_its_start_and_is_restarted_unless_it_was_removed(site):
     assert state == ["failed", "5", "1"]
 
 
+def test_first_node_of_a_grown_cluster_that_loses_its_data_starts_no_second_cluster(site, host):
+    site.add_hosts("b")
+    original = host.path("/etc/timeball/timeball.toml").read_text()
+    site.shell("prepare_machine b; add_node b; stop_node b")
+    assert host.path("/etc/timeball/timeball.toml").read_text() == original
+    host.run("test -f /var/lib/timeball/a.join")
+    for lost in ("/var/lib/timeball/a", "/var/lib/timeball"):
+        host.run(f"systemctl stop timeball@a; rm -r {lost}; systemctl start timeball@a")
+        ready = "curl -s --cacert prod/ca.pem https://tb-a:7001/readyz"
+        until(lambda ready=ready: "waits to be contacted by its cluster" in site.shell(ready))
+
+
 def test_reboot_stops_the_worker_before_the_node_and_no_job_runs_twice(site, host):
     key = site.shell("timeball apikey create --name worker --role work --role submit").strip()
     variables = "TIMEBALL_URLS=https://tb-a:7001\nTIMEBALL_CA_FILE=/etc/timeball/ca.pem\n"
