@@ -37,6 +37,7 @@ _UPTIME_S = 1_000.0
 # Scripts and handlers that a test starts in another process import `support` too.
 _PATHS = (os.environ.get("PYTHONPATH"), str(TESTS), str(patient_nodes.DIRECTORY))
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, _PATHS))
+os.environ["TIMEBALL_DISPOSABLE_DATA"] = "1"  # the temporary directory may be in memory
 
 # A busy machine must not fail a property; pytest-timeout still ends a test that hangs.
 _PATIENT = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}

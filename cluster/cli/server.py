@@ -42,6 +42,7 @@ from timeball.cluster.cli.node_choice import choose_node, load_node_settings
 from timeball.cluster.cli.ownership import chown_command, keeping_owner
 from timeball.cluster.cli.recover_damaged import recover_damaged
 from timeball.cluster.config import DEVELOPMENT_STORE, Settings
+from timeball.cluster.config.persistent_disk import require_persistent_disk
 from timeball.cluster.config.single_node import DATA_DIR
 from timeball.cluster.dev.local_cluster import BOOT_S, Companion, LocalCluster, NodeFailed
 from timeball.cluster.directory.stopped import prepare_start
@@ -92,6 +93,7 @@ def server(config: Path | None, name: str | None, log_format: LogFormat, lifelin
     if MetadataStore(RealDisk(), settings.data_dir(name)).is_of_removed(name):
         raise CommandFailed(str(Removed(name)), EXIT_REMOVED)
     settings.node(name)
+    require_persistent_disk(settings, name)
     log_to_stderr(log_format, settings.process.log_level, name)
     faulthandler.enable(sys.__stderr__ or 2)  # msgspec crashes if it cannot grow its output buffer
     for warning in settings.warnings:

@@ -149,8 +149,8 @@ class Process(ConfigSection, frozen=True):
     from any other origin get 403."""
     allowed_hosts: tuple[str, ...] | None = None
     """Host names under which the node may be reached, to stop [DNS
-    rebinding](docs/reference/access.md#browsers). Default: only local names for a node without API keys
-    on loopback, and otherwise any."""
+    rebinding](docs/reference/access.md#browsers). Default: only local names for a node without API
+    keys on loopback, and otherwise any."""
 
 
 class Archive(ConfigSection, frozen=True):

@@ -11,6 +11,7 @@ import click
 from timeball.cluster.api.auth.signing_keys import SigningKeys
 from timeball.cluster.config.address import Address
 from timeball.cluster.config.loader import load_settings
+from timeball.cluster.config.persistent_disk import require_persistent_disk
 from timeball.cluster.config.schema import ConfigError
 from timeball.cluster.config.settings import Settings
 from timeball.cluster.provisioning.member_files import set_members
@@ -83,6 +84,7 @@ def _check_node(settings: Settings, name: str) -> None:
     if settings.tls is not None:
         # This loads the files as a starting node does, and raises if they are unusable.
         NodeTls(settings, name)
+    require_persistent_disk(settings, name)
     directory = settings.data_dir(name)
     # A node creates its directory, so the nearest existing one decides.
     # Before Python 3.14, `Path.exists` raises below a directory that this user may not enter.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import sys
 from pathlib import Path
 
@@ -36,6 +37,23 @@ def open_descriptor(path: str | Path, flags: int, mode: int = 0o666) -> int:
     if sys.platform == "win32":
         return windows.open_descriptor(path, flags)
     return os.open(path, flags, mode)
+
+
+def file_system_type(path: Path) -> str:
+    """Return the type of the file system that holds a path, or will. Only Linux tells; else ""."""
+    try:
+        mounts = Path("/proc/self/mounts").read_bytes().splitlines()
+    except OSError:
+        return ""
+    real = Path(os.path.realpath(path))
+    holders = []
+    for mount in mounts:
+        _, escaped, kind, *_ = mount.split(b" ")
+        point = re.sub(rb"\\([0-7]{3})", lambda code: bytes([int(code[1], 8)]), escaped)
+        if real.is_relative_to(os.fsdecode(point)):
+            holders.append((len(point), kind.decode()))
+    # The deepest mount point holds the path. Of several mounts there, the latest hides the others.
+    return max(reversed(holders), key=lambda holder: holder[0], default=(0, ""))[1]
 
 
 def pread(descriptor: int, length: int, offset: int) -> bytes:

@@ -9,6 +9,7 @@ import pytest
 
 from support.deployment.files import image_command, image_environment, shell_blocks
 from support.programs import program
+from timeball._system.files import file_system_type
 
 KEY = "0123456789abcdef" * 4
 VOLUME = "/var/lib/timeball"
@@ -52,6 +53,49 @@ def test_node_from_variables_is_closed_without_a_key(network, tmp_path):
     assert status(outside, f"http://{container.address}:7001/healthz") == "000"
     assert set(re.findall(r"(\S+):\d+ ", container.run(["ss", "-Hltn"]))) == {"127.0.0.1"}
     assert status(container, "http://127.0.0.1:7001/v1/jobs", "-HHost: jobs.example.com") == "403"
+
+
+VOLATILE = {
+    "tmpfs": 'mount -n -t tmpfs none "$1"',
+    "overlay": """mount -n -t tmpfs none /opt/layers; cd /opt/layers; mkdir image own work
+        mount -n -t overlay -o lowerdir=image,upperdir=own,workdir=work none "$1" """,
+}
+
+
+@pytest.mark.parametrize("kind", VOLATILE)
+def test_node_refuses_data_that_a_deploy_would_delete(network, tmp_path, kind):
+    container, place = network.add("node"), "/var/lib/my data"
+    container.run(["mkdir", "/opt/layers", place])
+    container.shell(VOLATILE[kind], place)
+    container.run(["ln", "-s", place, "/var/lib/link"])
+    plain = image_environment() | {"TIMEBALL_DISPOSABLE_DATA": ""}
+    init = ["timeball", "init", f"--data-dir={place}/{{node}}"]
+    container.run([*init, "/etc/served", "--node=a=tb-a"], plain)
+    container.run([*init, "/etc/local"], plain)
+
+    served = ["--config=/etc/served/timeball.toml", "--node=a"]
+    for command, variables in (
+        (["server"], {"TIMEBALL_DATA_DIR": f"{place}/new", "TIMEBALL_ADMIN_KEY": KEY}),
+        (["server"], {"TIMEBALL_DATA_DIR": "/var/lib/link"}),
+        (["server", *served], {}),
+        (["config", "check", *served], {}),
+    ):
+        refused = container.attempt(["timeball", *command], plain | variables)
+        assert refused.returncode == 2
+        assert f"is {kind}); name a directory on a persistent volume" in refused.stderr
+    assert container.run(["ls", "-A", place]) == ""
+
+    def serves(url, arguments, variables):
+        node = container.start(["timeball", "server", *arguments], plain | variables)
+        network.wait(lambda: status(container, f"{url}/readyz") == "200")
+        stop(node)
+
+    serves("https://127.0.0.1:7001", ["--config=/etc/local/timeball.toml", "--node=a"], {})
+    for_a_test = {"TIMEBALL_DATA_DIR": f"{place}/test", "TIMEBALL_DISPOSABLE_DATA": "1"}
+    serves("http://127.0.0.1:7001", [], for_a_test)
+    if file_system_type(tmp_path) not in VOLATILE:
+        container.shell('mkdir "$2"; mount -n --bind "$1" "$2"', tmp_path, f"{place}/volume")
+        serves("http://127.0.0.1:7001", [], {"TIMEBALL_DATA_DIR": f"{place}/volume"})
 
 
 @pytest.mark.timeout(600)

@@ -16,6 +16,8 @@ from pathlib import Path
 
 TIMEOUT_S = 100
 SYSTEM_PATH = "/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin"
+_DISPOSABLE = {"TIMEBALL_DISPOSABLE_DATA": "1"}
+"""A machine's disks are in the temporary directory, which may be in memory."""
 _HOLD = ["sh", "-c", "echo ready; exec cat"]
 """Keeps namespaces alive until its standard input is closed."""
 _SET_UP = """
@@ -62,7 +64,7 @@ class Machine:
     ) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             [*self.enter, *command],
-            env={"PATH": SYSTEM_PATH, **(environ or {})},
+            env={"PATH": SYSTEM_PATH, **_DISPOSABLE, **(environ or {})},
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
@@ -86,7 +88,9 @@ class Machine:
     def start(self, command: Sequence[str], environ: Mapping[str, str]) -> subprocess.Popen:
         """Start a server. Its output goes to `root / "log"`."""
         with (self.root / "log").open("ab") as log:
-            process = subprocess.Popen([*self.enter, *command], env=environ, stdout=log, stderr=log)
+            process = subprocess.Popen(
+                [*self.enter, *command], env={**_DISPOSABLE, **environ}, stdout=log, stderr=log
+            )
         self._processes.append(process)
         return process
 
