@@ -50,7 +50,6 @@ class AuditCalls(BaseClient):
             min_index: Wait until the node has applied the log up to this index.
 
         Raises:
-            Conflict: Some nodes are not yet upgraded.
         """
         query = {"actor": actor, "action": action, "target": target, "queue": queue, "job": job}
         rest = {"at_after": at_after, "at_before": at_before, "limit": page_size}

@@ -21,7 +21,7 @@ from timeball.client.transport.flow import HttpCall
 _PAGE_MS = 60_000
 """The cluster may need this long to find the relatives of a page's matches."""
 _IN_FLIGHT_MS = 2_000
-"""The time for a request to arrive that names no barrier, as those of earlier releases do."""
+"""The time for a request to arrive that names no barrier, as one of another client may do."""
 
 
 class EraseFilterKeywords(CommonFilters, total=False):

@@ -2,8 +2,8 @@
 
 The first few waits each have a long poll, which is fastest. Further ones join `SharedWaits`. One of
 those callers checks for all of them, so no task or thread runs in the background. If a check fails,
-as on an older node or behind a proxy that lacks the route, each wait polls by itself for a while,
-and so gets its own error.
+as behind a proxy that lacks the route, each wait polls by itself for a while, and so gets its own
+error.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ def _advice(reason: WaitReason) -> str:
 
 
 async def known_reason(request: Awaitable[WaitReason | None]) -> WaitReason | None:
-    """Await a call of `wait_reason`. Its failure, as on an older server, must hide no timeout."""
+    """Await a call of `wait_reason`. Its failure must hide no timeout."""
     try:
         return await request
     except TimeballError:

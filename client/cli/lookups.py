@@ -114,7 +114,7 @@ async def _similar_schedules(client: Client, name: str) -> Sequence[str]:
 
 async def _full_names(client: Client, name: str, similar: _FindSimilar) -> str:
     """Return the names whose last part is an unknown name, for a message; "" if there are none."""
-    with suppress(TimeballError):  # an older cluster, or a key that may not read
+    with suppress(TimeballError):  # such as for a key that may not read
         known = await similar(client, name)
         if name not in known:
             full = [each for each in known if each.endswith(f".{name}")]

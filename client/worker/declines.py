@@ -28,9 +28,9 @@ _NEEDS_POOL = "it needs a pool, and the main thread of its worker has ended"
 class Decliner:
     """Declines jobs for the fetcher of one queue.
 
-    The cluster may refuse a decline, because the job has waited for long enough or the cluster is
-    too old. The lease then continues: `run_anyway` gets it if its arguments do not fit, so that the
-    attempt fails with a clear error, and `leave_with_task` if it needs a pool.
+    The cluster may refuse a decline, because the job has waited for long enough. The lease then
+    continues: `run_anyway` gets it if its arguments do not fit, so that the attempt fails with a
+    clear error, and `leave_with_task` if it needs a pool.
     """
 
     def __init__(

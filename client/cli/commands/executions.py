@@ -64,7 +64,7 @@ def get(cli: CliContext, /, execution_id: str, show_sensitive: bool, **read_opti
     view, payload, stored = cli.call(read)
     reason = None
     if view.finished_at is None:
-        # `known_reason` hides a failure, as on an older node, so the execution is still shown.
+        # `known_reason` hides a failure, so the execution is still shown.
         reason = cli.call(lambda client: known_reason(client.wait_reason(view.execution_id)))
     response = {**msgspec.to_builtins(view), "payload": payload, "stored": stored._asdict()}
     response |= {"wait_reason": reason} if reason else {}

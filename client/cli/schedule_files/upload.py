@@ -110,7 +110,7 @@ class Upload:
             progress("checked", done, len(self._declarations))
         if problems:
             raise InvalidFile(problems)
-        with suppress(TimeballError):  # an older cluster, or a key that may not read
+        with suppress(TimeballError):  # such as for a key that may not read
             await self._warn_of_misspelled_tasks()
         # This lists the removals, and shows before any write whether the cluster refuses the prune.
         async for _ in self._prune(dry_run=True):

@@ -74,7 +74,7 @@ def _stack(sections: list[list[Line]], height: int | None) -> list[Line]:
 
 def _attention(overview: Overview) -> list[Line]:
     lines = [Line(f"! Cannot read {k}: {v}", "yellow") for k, v in overview.errors.items()]
-    # An older node has no findings, but the cluster's view still shows the worst problems.
+    # If the findings could not be read, the cluster's view still shows the worst problems.
     if overview.attention is None:
         return [Line(f"! {text}", "red") for text in health.problems(overview.cluster)] + lines
     findings = overview.attention.findings

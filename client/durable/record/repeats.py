@@ -24,10 +24,9 @@ from zlib import crc32
 class Repeats:
     """The items of one source of the task itself, in one stream."""
 
-    def __init__(self, count: int = 0, digests: str = "") -> None:
-        """An older node sends no `digests`, and any write then equals any of its `count` items."""
-        self._is_blind = count > 0 and not digests
-        self._digests = list(struct.unpack(f">{count}I", bytes.fromhex(digests or "0" * 8 * count)))
+    def __init__(self, digests: str = "") -> None:
+        """`digests` has the CRC-32 of each stored item, as the cluster sends them."""
+        self._digests = [digest for (digest,) in struct.iter_unpack(">I", bytes.fromhex(digests))]
         self.rewind()
 
     def rewind(self) -> None:
@@ -80,7 +79,7 @@ class Repeats:
         return self._added([item for items in doubtful.values() for item in items])
 
     def _match(self, item: bytes, branch: object, is_live: bool) -> bool:
-        places = self._places.get(self._digest(item), [])
+        places = self._places.get(crc32(item), [])
         found = bisect_left(places, self._next_place.get(branch, 0) if is_live else 0)
         if found == len(places):
             return False
@@ -89,9 +88,5 @@ class Repeats:
         return True
 
     def _added(self, items: list[bytes]) -> list[bytes]:
-        self._digests += map(self._digest, items)
+        self._digests += map(crc32, items)
         return items
-
-    def _digest(self, item: bytes) -> int:
-        # The stored digests come from the cluster, so this must be the function that it uses.
-        return 0 if self._is_blind else crc32(item)

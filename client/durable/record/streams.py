@@ -96,11 +96,10 @@ class StreamWriter:
         self._with_items: set[str] = set()
         """The calls whose function or child has items."""
         if (delivered := context.delivery.durable) is not None:
-            # An older node sends no digests; see `Repeats`.
-            digests = delivered.digests or [""] * len(delivered.written)
-            for (source, stream, items), digest in zip(delivered.written, digests, strict=True):
+            written = zip(delivered.written, delivered.digests, strict=True)
+            for (source, stream, _), digest in written:
                 if source.startswith("$"):
-                    self._own[source][stream] = Repeats(items, digest)
+                    self._own[source][stream] = Repeats(digest)
                 else:
                     self._with_items.add(source)
         self.is_held: Callable[[], bool] = lambda: False

@@ -203,10 +203,9 @@ def after_commit(transactions: list[BaseDatabaseWrapper], action: Callable[[], o
 
 def warn_of_schedule_change(task: str) -> None:
     """Warn that a change may be lost, unless the project has chosen to have no outbox here."""
-    has_outbox = alias_in_transaction() is not None
-    if has_outbox or not hasattr(settings, SETTING):
-        remedy = "upgrade every node" if has_outbox else "give this database an outbox"
-        if not (has_outbox or any(map(may_have_outbox, open_transactions()))):
+    if not hasattr(settings, SETTING):
+        remedy = "give this database an outbox"
+        if not any(map(may_have_outbox, open_transactions())):
             remedy = f"set {SETTING} = []"
         warn_of_mistake(
             f"{task}: a schedule is changed inside a transaction, but not through an outbox, so "

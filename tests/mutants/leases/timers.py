@@ -97,7 +97,7 @@ RULES = (
         "a-last-attempt-times-out-before-it-runs",
         "A worker takes over the timeout of a last attempt before it reports the start.",
         "client/worker/reporter.py::Reporter._send_starts",
-        "if timed and keeper.holds_timeouts is not False:",
+        "if timed and keeper.holds_timeouts:",
         "if False:",
         ["test_a_last_attempt_does_not_time_out_while_its_start_is_in_flight"],
     ),

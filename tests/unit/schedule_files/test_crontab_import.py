@@ -310,11 +310,3 @@ def test_mailto_that_cannot_be_carried_over_is_reported(schedule, jobs, cluster)
     assert "crontab:1: MAILTO is not carried over" in result.stderr
     assert "crontab:3: MAILTO has no domain" in result.stderr
     assert mailed(cluster, jobs) == {"b": {"to": ["root"]}}
-
-
-@pytest.mark.parametrize("cluster", ["0.6.0"], indirect=True)
-def test_crontab_with_mailto_is_imported_into_an_older_cluster_with_a_warning(schedule, jobs):
-    result = schedule(IMPORT, MAIL)
-    assert "MAILTO is not carried over, until you import again" in result.stderr
-    assert "notify worker" not in result.stdout
-    assert len(jobs()) == 4

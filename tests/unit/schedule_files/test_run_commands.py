@@ -23,7 +23,6 @@ from timeball.client import (
 )
 from timeball.client.cli import main
 from timeball.client.transport.encoding import target
-from timeball.cluster.state.schema import feature_levels
 
 HOUR = timedelta(hours=1)
 SECOND = timedelta(seconds=1)
@@ -203,18 +202,6 @@ def test_run_now_on_a_sleeping_job_names_a_method_of_its_handle(cluster, client)
             job.run_now()
         job.end_sleep()
         job.result(wait=SECOND)
-
-
-def test_run_now_and_the_advice_of_a_cancel_work_in_an_upgrade(client, hourly, monkeypatch):
-    monkeypatch.setattr(feature_levels, "SINGLE_ACTIONS", feature_levels.SUPPORTED_LEVEL + 1)
-    given = run_of(client, hourly, "retry")
-    refusal = run(f"execution cancel {given}", 1)
-    assert "1 cancelled" in follow(refusal.replace("--query", "--yes --query"))
-    job = client.create()
-    [lease] = client.claim(worker="w", wait_ms=SECOND).executions
-    client.fail([Failure(lease.execution_id, lease.token, retry_after_ms=HOUR)])
-    assert client.run_now(job.job_id)
-    assert client.execution(job.job_id).due
 
 
 @pytest.mark.parametrize("command", ["job list --created", "execution list --due"])

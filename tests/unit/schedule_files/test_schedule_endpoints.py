@@ -8,8 +8,7 @@ import pytest
 from support.auth_nodes import AuthNodes
 from support.raft_harness import virtual
 from timeball.client import Cron, Every, Overloaded, messages
-from timeball.client.compatibility import older_servers
-from timeball.client.testing import SyncVirtualCluster, VirtualCluster
+from timeball.client.testing import SyncVirtualCluster
 from timeball.cluster.api.endpoints import schedules
 from timeball.cluster.api.writes.declarations import reconciler
 from timeball.cluster.services.node import Services
@@ -183,25 +182,3 @@ def test_a_congested_node_refuses_puts_but_still_prunes(cluster, monkeypatch):
         client.apply_schedules(hourly_jobs("b"))
     client.apply_schedules(messages.ScheduleApply(prune=messages.Prune("ops")))
     assert not list(client.schedules())
-
-
-@pytest.mark.parametrize("cluster", ["0.5.0"], indirect=True)
-def test_sync_client_applies_schedules_to_an_older_server(cluster):
-    assert cluster.client().apply_schedules(hourly_jobs("ab")).written == 2
-
-
-async def test_puts_to_an_older_server_overlap_and_stop_after_a_failure():
-    async with VirtualCluster() as cluster:
-        client = cluster.client()
-
-        async def put(name, if_version, **fields):
-            if name == "a":
-                await asyncio.sleep(0)
-                raise Overloaded("congested")
-            return await client.put_job(name, if_version=if_version, **fields)
-
-        response = await older_servers.apply_one_by_one(
-            hourly_jobs("abcde"), client.check_schedules, put, client.schedules, client.cancel, 3
-        )
-        assert (response.results[0].status, response.written) == ("refused", 2)
-        assert [view.name async for view in client.schedules()] == ["b", "c"]

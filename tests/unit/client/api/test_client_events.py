@@ -182,17 +182,3 @@ def test_events_count_as_seen_and_start_no_earlier_than_what_was_seen(kit) -> No
             assert asked == [(None, None), ("7", None), (None, "strong")]
 
     kit.run(scenario())
-
-
-def test_events_are_read_from_a_node_that_knows_no_min_index(kit) -> None:
-    refusal = InvalidRequest.at("min_index", "unknown query parameter; this endpoint accepts: job")
-    body = msgspec.json.encode(refusal.problem())
-
-    async def scenario() -> None:
-        async with kit.peers(1) as (one,), Client([one.url]) as client:
-            client.seen_index = 5
-            one.then("/v1/events", kit.Answer(400, body, content_type="application/problem+json"))
-            one.then("/v1/events", stream_of(kit, event("7-0")))
-            assert [each.id async for each in client.events(follow=False)] == ["7-0"]
-
-    kit.run(scenario())

@@ -142,6 +142,8 @@ def test_payload_that_does_not_match_the_signature_fails_the_attempt(
         grant = kit.granted(kit.delivery(1, payload=payload, queue="mail"))
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             peer.then(CLAIMS, grant)
+            refused = {"execution_id": "1-1", "verdict": "stale", "status": 409, "refusal": "late"}
+            peer.then("/v1/executions/decline", kit.Answer(200, {"results": [refused]}))
             async with Worker(client, tasks=[send, bring]):
                 await peer.until(lambda: peer.to(FAIL))
         [item] = peer.to(FAIL)[0].body["items"]

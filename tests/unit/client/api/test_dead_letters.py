@@ -129,6 +129,8 @@ def test_bulk_dead_letter_command_runs_after_confirmation(kit, command, verb) ->
     path = f"/v1/dead/{command}-matching"
     with kit.serving() as peer:
         peer.then("/v1/dead", *[kit.Answer(200, page(LETTER))] * 3)
+        uncounted = {"groups": [], "total": 0, "history": {"state": "degraded"}, "applied_index": 1}
+        peer.then("/v1/dead/groups", *[kit.Answer(200, uncounted)] * 3)
         peer.then(path, *[kit.Answer(200, moved(4, 4))] * 3)
         words = ["dead", command, "--queue", "mail", "--limit", "9"]
         refused = call(*words, url=peer.url, typed="n\n")

@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from timeball.client import Client, Unavailable
-from timeball.client.compatibility.older_servers import lacks_route
 
 CREATED = {"status": "created", "job_id": "7", "execution_id": "7-1"}
 
@@ -39,13 +38,13 @@ def test_create_is_retried_until_the_route_is_back(kit, no_route):
 
 
 @pytest.mark.parametrize("call", [Client.create, lambda client: anext(client.events())])
-def test_wrong_url_is_named_and_not_taken_for_an_older_node(kit, no_route, call, caplog):
+def test_wrong_url_is_named_and_not_taken_for_a_missing_object(kit, no_route, call, caplog):
     async def scenario():
         async with kit.peers(1) as [proxy], Client(proxy.url, timeout_ms=8_000) as client:
             proxy.usual |= no_route
             with pytest.raises(Unavailable, match=r"responded 404 .* check the URL") as raised:
                 await call(client)
-            assert not lacks_route(raised.value)
+            assert raised.value.http_status != 404
 
     kit.run(scenario())
     assert "responds 404, so check the URLs" in caplog.text

@@ -129,7 +129,7 @@ def test_unknown_id_fails_only_its_own_wait(kit):
     kit.run(scenario())
 
 
-def test_reads_at_an_older_node_take_turns_and_delay_no_other_call(kit):
+def test_reads_without_the_shared_route_take_turns_and_delay_no_other_call(kit):
     async def slowly(seen):
         await asyncio.sleep(0.25)
         return kit.Answer(200, VIEW | {"execution_id": "7-1", "state": "succeeded"})

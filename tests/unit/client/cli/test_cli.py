@@ -256,7 +256,7 @@ def test_dead_letters_are_listed_and_replayed(kit) -> None:
         listed = call("dead", "list", url=peer.url)
         replayed = call("dead", "replay", "7-2", "8-2", url=peer.url)
     assert "7-2" in listed.stdout
-    assert peer.seen[1].body == {"execution_ids": ["7-2", "8-2"]}
+    assert peer.seen[1].body["execution_ids"] == ["7-2", "8-2"]
     assert replayed.exit_code == 1
     assert "1 of 2" in replayed.stderr
 

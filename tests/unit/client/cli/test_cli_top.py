@@ -13,7 +13,6 @@ from timeball.client.cli.top.screen import render
 from timeball.client.errors import PermissionDenied
 from timeball.client.messages import FindingList
 from timeball.client.testing import VirtualCluster
-from timeball.cluster.api import routes
 
 HOSTILE = "日本語\x1b]0;title\x07\n\u202e"
 
@@ -85,17 +84,6 @@ async def test_top_names_a_section_that_it_cannot_load(monkeypatch):
         text = text_of(await read_overview(client), 80, 24)
     assert "Cannot read dead letters: this key lacks the role read" in text
     assert "No job is waiting or running" in text
-
-
-async def test_an_older_server_is_named_as_the_reason_for_the_missing_list(monkeypatch):
-    older = [each for each in routes.ENDPOINTS if each.path != "/v1/attention"]
-    monkeypatch.setattr(routes, "ENDPOINTS", older)
-    async with VirtualCluster() as cluster:
-        await cluster.client().create(queue="mail")
-        text = text_of(await read_overview(cluster.client()), 100, 24)
-    assert "Cannot read what needs attention: a node runs an older release" in text
-    assert "Nothing needs attention" not in text
-    assert "mail" in text
 
 
 async def overview_of_jobs(client):

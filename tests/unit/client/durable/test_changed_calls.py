@@ -10,7 +10,7 @@ import pytest
 
 from support.tasks.durable import double
 from support.tasks.replays import HOUR, result_of, started
-from timeball.client import Client, InvalidRequest, ScheduleWarning, Snooze, TaskFailed
+from timeball.client import ScheduleWarning, Snooze, TaskFailed
 
 
 @dataclass
@@ -152,25 +152,6 @@ async def test_times_floats_objects_and_unchecked_calls_may_differ():
     async with started(body) as execution:
         assert await execution.result() == [0, 0, 1, 1]
         assert not (await execution.view()).warnings
-
-
-async def test_a_server_that_rejects_hashes_gets_the_checkpoints_without(monkeypatch):
-    async def body(run):
-        await asyncio.sleep(1)
-        return [await run.checkpoint("step", str, 1) for _ in range(2)]
-
-    async with started(body) as execution:
-        write, hashes = Client.write_checkpoints, []
-
-        async def older(client, items, **options):
-            hashes.append(bool(items[0].call_hash))
-            if hashes[-1]:
-                raise InvalidRequest.at("items[0].call_hash", "unknown field")
-            return await write(client, items, **options)
-
-        monkeypatch.setattr(Client, "write_checkpoints", older)
-        assert await execution.result() == ["1", "1"]
-    assert hashes == [True, False, False]
 
 
 def test_the_hash_of_a_call_is_the_same_in_every_release():

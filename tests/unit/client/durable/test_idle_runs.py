@@ -9,15 +9,7 @@ import pytest
 
 from support.tasks.durable import double
 from support.tasks.replays import HOUR, MINUTE, started
-from timeball.client import (
-    Client,
-    InvalidRequest,
-    Retry,
-    TaskFailed,
-    Worker,
-    current_execution,
-    task,
-)
+from timeball.client import Retry, TaskFailed, Worker, current_execution, task
 from timeball.client.testing import VirtualCluster
 from timeball.client.worker import idle_leases
 
@@ -206,26 +198,6 @@ async def test_a_cancelled_idle_run_leaves_its_slot_and_its_limits_as_they_were(
         await client.update_queue("default", max_concurrency=3)
         await cluster.advance(seconds=1)
         assert [await each.state() for each in jobs].count("scheduled") == 1
-
-
-async def test_it_frees_its_slot_in_a_cluster_that_is_too_old_to_watch(monkeypatch):
-    write = Client.write_checkpoints
-
-    async def older(client, items, **options):
-        if any(item.watch for item in items):
-            raise InvalidRequest.at("items[0].watch", "unknown field")
-        return await write(client, items, **options)
-
-    @task
-    async def waiter() -> int:
-        return await receive_unseen(current_execution())
-
-    monkeypatch.setattr(Client, "write_checkpoints", older)
-    async with serving(waiter, slots=1) as (_, client):
-        job = await waiter.submit(client)
-        assert await (await double.submit(client, 1)).result(wait_ms=SECOND) == 2
-        await job.send_message("go", 7)
-        assert await job.result() == 7
 
 
 async def test_an_idle_run_that_runs_apart_keeps_no_other_crashed_job_waiting():

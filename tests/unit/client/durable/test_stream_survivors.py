@@ -14,7 +14,6 @@ import pytest
 from support.tasks.stream_reading import emit, follow, surviving, write
 from timeball.client import Discard, Retry, Worker, current_execution, task
 from timeball.client.testing import VirtualCluster
-from timeball.cluster.api.views import durable as views
 
 MINUTE = timedelta(minutes=1)
 
@@ -112,17 +111,6 @@ async def test_a_slow_branch_does_not_repeat_its_items_beside_a_function():
         await asyncio.gather(slow(), steps(run))
 
     assert await follow(body) == ["a", "b"]
-
-
-async def test_a_replay_counts_its_items_if_an_older_node_sends_no_digests(monkeypatch):
-    monkeypatch.setattr(views, "_digests", lambda *_: ())
-
-    async def body(run, _):
-        write("a", "b")
-        await run.sleep("pause", MINUTE)
-        write("c")
-
-    assert await follow(body) == list("abc")
 
 
 async def test_the_thread_of_a_call_that_timed_out_adds_nothing():

@@ -17,7 +17,6 @@ from timeball.client import (
     After,
     App,
     CheckpointError,
-    Client,
     Discard,
     Every,
     InvalidRequest,
@@ -30,7 +29,6 @@ from timeball.client import (
     current_execution,
     task,
 )
-from timeball.client.compatibility.older_servers import needing_durable_tasks
 from timeball.client.messages import MAX_PAYLOAD_BYTES, STORED_KEY, STORED_MARK, STORED_SIZE_KEY
 from timeball.client.testing import ImmediateCluster, RecordingCluster, VirtualCluster
 from timeball.cluster.state.apply.durable import overdraft
@@ -422,29 +420,6 @@ async def test_a_cluster_below_level_12_keeps_the_work_for_a_replay(end):
         await cluster.client().replay([job.id])
         assert [item async for item in job.stream("out")] == ["a"]
     assert (len(paid), len(runs)) == (1, 3 if end == "sleep" else 2)
-
-
-async def test_an_older_server_fails_only_the_task_that_writes(monkeypatch):
-    send = Client.write_checkpoints
-
-    async def older(client, items, **options):
-        if places := [place for place, item in enumerate(items) if item.append]:
-            with needing_durable_tasks():
-                raise InvalidRequest.at(f"items[{places[0]}].append", "unknown field")
-        return await send(client, items, **options)
-
-    @task
-    async def writer(writes: bool) -> int:
-        if writes:
-            write("a")
-        return await current_execution().checkpoint("one", int, 1)
-
-    async with VirtualCluster(tasks=[writer]) as cluster:
-        monkeypatch.setattr(Client, "write_checkpoints", older)
-        jobs = await writer.submit_many(cluster.client(), [{"writes": x} for x in (False, True)])
-        assert await jobs[0].result() == 1
-        with pytest.raises(TaskFailed, match="too old for streams"):
-            await jobs[1].result()
 
 
 async def test_a_reader_keeps_its_place_in_a_dead_letter_and_a_rerun_begins_anew():

@@ -10,7 +10,6 @@ from opentelemetry import trace
 from support.tasks import hooked
 from timeball.client import (
     App,
-    Client,
     Every,
     KeyReused,
     Retry,
@@ -21,7 +20,6 @@ from timeball.client import (
     otel,
     task,
 )
-from timeball.client.errors import OutcomeUnknown
 from timeball.client.messages import NewJob
 from timeball.client.testing import VirtualCluster
 
@@ -125,33 +123,6 @@ async def test_the_key_of_an_earlier_client_still_covers_the_headers_of_its_payl
     assert (await client.create(payload=payload, idempotency_key="k")).status == "duplicate"
     with pytest.raises(KeyReused):
         await client.create(payload={**payload, "headers": {}}, idempotency_key="k")
-
-
-async def test_an_older_server_gets_a_keyed_job_with_its_headers_but_without_its_trace(kit):
-    unknown = [{"field": "idempotency.ignore_headers", "detail": "unknown field"}]
-    refusal = kit.Answer(400, {**kit.problem("invalid-request", 400), "errors": unknown})
-    async with kit.peers(1) as [peer], Client(peer.url) as client:
-        peer.then("/v1/jobs", refusal, kit.Answer(201, {"status": "created"}))
-        with in_trace(1):
-            await leaf.with_options(idempotency_key="k", headers=TENANT).submit(client)
-    first, second = (seen.body for seen in peer.seen)
-    assert first["payload"]["headers"].keys() == {"tenant", "traceparent"}
-    assert second["payload"]["headers"] == TENANT
-    assert "ignore_headers" not in second["idempotency"]
-
-
-async def test_the_repeat_for_an_older_server_gets_only_the_time_that_is_left(kit):
-    unknown = [{"field": "idempotency.ignore_headers", "detail": "unknown field"}]
-    refusal = kit.Answer(400, {**kit.problem("invalid-request", 400), "errors": unknown})
-    async with kit.peers(1) as [peer]:
-        peer.then("/v1/jobs", refusal, *[kit.Answer(502, b"")] * 5)
-        # Each attempt keeps its own limit. A later response would mean that this process froze.
-        limits = {"timeout_ms": 100_000, "attempt_timeout_ms": 100_000}
-        client = Client(peer.url, now_ms=lambda: 20_000 * len(peer.seen), **limits)
-        async with client:
-            with in_trace(1), pytest.raises(OutcomeUnknown):
-                await leaf.with_options(idempotency_key="k", headers=TENANT).submit(client)
-    assert len(peer.seen) == 5
 
 
 async def test_a_declared_schedule_has_no_headers_of_the_request_that_submits_it(client):

@@ -17,7 +17,6 @@ from timeball.client.errors import InvalidRequest, PermissionDenied, Unavailable
 from timeball.client.messages import DeclaredQueue, NewStep, QueueDeclarations, QueueSettings
 from timeball.client.tasks.queues import queue_declarations
 from timeball.client.testing import ImmediateCluster, RecordingCluster, VirtualCluster
-from timeball.cluster.api import routes
 from timeball.cluster.state.features import declarations
 from timeball.cluster.state.schema.operations import SetBudget
 from timeball.cluster.state.schema.settings import Budget
@@ -203,21 +202,6 @@ async def test_declaration_cannot_pause_a_queue(cluster):
     paused = DeclaredQueue("mail", "shop", QueueSettings(state="paused"))
     with pytest.raises(InvalidRequest, match="only limits"):
         await cluster.api.declare_queues(QueueDeclarations((paused,)))
-
-
-@pytest.mark.parametrize("lacks", ["route", "level"])
-@virtual
-async def test_worker_warns_once_and_works_with_an_older_cluster(caplog, monkeypatch, lacks):
-    nodes, app = AuthNodes(), release(max_concurrency=1)
-    nodes.levels["a"] = 10
-    if lacks == "route":
-        older = tuple(each for each in routes.ENDPOINTS if each.id != "declareQueues")
-        monkeypatch.setattr(routes, "ENDPOINTS", older)
-    client = (await nodes.start()).client()
-    assert (await client.create(queue="unserved")).queue_lacks == ()
-    await app.ingest.submit(client)
-    await run_briefly(client, app, seconds=40)
-    assert (app.peaks, sum("release 0.12" in each for each in warnings(caplog))) == ([1], 1)
 
 
 @virtual

@@ -7,12 +7,9 @@ from datetime import timedelta
 from types import ModuleType
 
 import pytest
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from timeball.client import Cron, Every, Worker, current_execution, task
-from timeball.client.errors import Conflict, InvalidRequest, NotFound
-from timeball.client.messages import FieldError
 from timeball.client.tasks.periodic import PeriodicTasks, job_name
 from timeball.client.testing import VirtualCluster
 
@@ -289,19 +286,6 @@ def test_repeated_sync_submits_of_a_periodic_task_leave_one_job(timeball_sync_cl
     assert [release(HOURLY)[0].submit(client).status for _ in range(2)] == ["created", "duplicate"]
 
 
-@pytest.mark.parametrize("error", [NotFound, Conflict])
-async def test_periodic_submit_to_an_older_cluster_falls_back_to_a_plain_create(
-    cluster, monkeypatch, error
-):
-    async def refuse(_):
-        raise error("not in this release")
-
-    monkeypatch.setattr(cluster.api, "declare_schedules", refuse)
-    job = await release(HOURLY)[0].submit(cluster.api)
-    await start(cluster, release(HOURLY))
-    assert [(view.job_id, view.name) for view in await schedules(cluster)] == [(job.job_id, None)]
-
-
 async def test_only_decorator_schedules_of_tasks_without_required_arguments_are_declared(
     cluster, caplog
 ):
@@ -387,18 +371,6 @@ async def test_a_submit_does_not_return_the_job_of_another_queue(cluster):
     ours = task(name="b.c", queue="a", schedule=HOURLY)(lambda: None)
     await declare(cluster, [theirs])
     assert (await cluster.api.job((await ours.submit(cluster.api)).job_id)).queue == "a"
-
-
-async def test_a_declaration_leaves_out_queues_for_a_node_that_rejects_them(cluster, monkeypatch):
-    send = cluster.api._declare
-
-    async def as_release_0_4(declaration):
-        if declaration.queues is not UNSET:
-            raise InvalidRequest("queues: unknown", errors=[FieldError("queues", "unknown field")])
-        return await send(declaration)
-
-    monkeypatch.setattr(cluster.api, "_declare", as_release_0_4)
-    assert await declare(cluster, release(HOURLY)) == [(NAME, "created")]
 
 
 async def test_submit_of_a_periodic_task_warns_that_it_does_not_run_now(cluster):

@@ -8,7 +8,7 @@ import pytest
 
 from support.auth_nodes import AuthNodes
 from support.raft_harness import virtual
-from timeball.client import App, Client, Conflict, Cron, Every, NotFound, UsageWarning, use_client
+from timeball.client import App, Conflict, Cron, Every, UsageWarning, use_client
 from timeball.client.testing import RecordingCluster
 from timeball.cluster.api.endpoints import task_schedules
 
@@ -115,21 +115,6 @@ def test_task_manages_its_schedules_while_it_runs(cluster):
     remind.put_schedule("ann", NINE, "ann")
     cluster.advance(days=1)
     assert remind.get_schedule("ann").paused
-
-
-def test_cluster_without_the_route_still_puts_gets_and_deletes(cluster, monkeypatch):
-    async def no_route(*_, **__):
-        raise NotFound("no route POST /v1/schedules/find")
-
-    monkeypatch.setattr(Client, "find_schedules", no_route)
-    remind = define()
-    remind.put_schedule("ann@example.com", NINE, "ann")
-    schedule = remind.get_schedule("ann@example.com")
-    assert (schedule.args, schedule.next_at) == ({"user": "ann"}, FIRST)
-    with pytest.raises(Conflict, match="upgrade"):
-        remind.list_schedules()
-    assert remind.delete_schedule("ann@example.com")
-    assert remind.get_schedule("ann@example.com") is None
 
 
 @virtual

@@ -9,13 +9,13 @@ from msgspec.structs import replace
 
 from support.auth_nodes import AuthNodes
 from support.raft_harness import virtual
-from timeball.client import App, Conflict, Every, InvalidRequest, PermissionDenied, Worker, messages
+from timeball.client import App, Conflict, Every, PermissionDenied, Worker, messages
 from timeball.client.cli.declarations import Deploy, changes_of
 from timeball.client.tasks import periodic, queues
 from timeball.client.testing import VirtualCluster
 from timeball.client.worker import declarer
 from timeball.client.worker.hosting.discovery import discover
-from timeball.cluster.api.writes.declarations import handover, precedence
+from timeball.cluster.api.writes.declarations import handover
 from timeball.cluster.services.node import HOLD_S
 from timeball.cluster.state.features import app_versions
 from timeball.cluster.state.machine import StateMachine
@@ -213,16 +213,6 @@ async def test_draining_worker_of_an_earlier_release_does_not_undo_a_change(api,
     await api.drain_version("shop@1")
     await run_workers(api, release("1", 1), seconds=HOLD_S + 20)
     await expect(api, 2)
-
-
-async def test_older_node_gets_declarations_without_versions(api, monkeypatch):
-    def reject(_version, field):
-        raise InvalidRequest.at(field, "unknown field")
-
-    monkeypatch.setattr(precedence, "checked_version", reject)
-    await run_workers(api, release("1", 1))
-    await expect(api, 1)
-    assert await in_charge(api) == []
 
 
 @virtual

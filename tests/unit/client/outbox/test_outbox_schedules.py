@@ -5,7 +5,7 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from timeball.client import App, At, Every, InvalidRequest, NotFound, messages
+from timeball.client import App, At, Every, NotFound, messages
 from timeball.client.api.sync_client import run_sync
 from timeball.client.cli.declarations import Deploy
 from timeball.client.outbox import adapters
@@ -148,20 +148,6 @@ def test_rows_of_old_and_new_code_reach_a_schedule_that_a_deploy_has_moved(shop,
     shop.outbox.relay()
     assert (argument(shop), set(shop.states())) == (number, {"done"})
     assert len(moved.list_schedules()) == (number is not None)
-
-
-def test_unchecked_row_reaches_a_cluster_that_does_not_know_its_task(shop, monkeypatch):
-    send = shop.client.send_outbox_rows
-
-    def send_to_older_cluster(rows, **options):
-        if any(b"of_task" in bytes(row["schedule"]) for row in rows):
-            raise InvalidRequest.at("rows[0].schedule.of_task", "unknown field")
-        return send(rows, **options)
-
-    monkeypatch.setattr(shop.client, "send_outbox_rows", send_to_older_cluster)
-    change(shop, 1, checked=False)
-    shop.sender().send()
-    assert argument(shop) == 1
 
 
 def test_repeated_row_runs_an_immediate_schedule_once(shop):

@@ -139,27 +139,6 @@ async def test_tasks_run_below_feature_level_4_and_their_keys_survive_the_upgrad
     assert (await keyed.submit(client)).job_id == first.job_id
 
 
-async def test_a_worker_adapts_to_an_old_server_and_to_its_upgrade(cluster):
-    client, is_old = cluster.client(), True
-    claim = client.claim
-
-    async def claim_of_release(**options):
-        if is_old and "tasks" in options:
-            raise InvalidRequest.at("tasks", "unknown field")
-        return await claim(**options)
-
-    client.claim = claim_of_release
-    async with Worker(client, tasks=[old]):
-        await cluster.advance(seconds=1)
-        is_old = False
-        unknown = await new.submit(client)
-        assert (await client.wait((await old.submit(client)).execution_id)).result == "old"
-        await cluster.advance(seconds=20)
-    view = await client.execution(unknown.execution_id)
-    assert (view.state, view.attempts_used) == ("scheduled", 0)
-    assert [attempt.outcome for attempt in view.attempts] == ["released"]
-
-
 async def test_workers_are_listed_with_what_they_run_until_they_stop(cluster):
     client = cluster.client()
     worker = Worker(client, tasks=[slow, old], name="python", concurrency=12)

@@ -8,8 +8,7 @@ import pytest
 from support.auth_nodes import AuthNodes
 from support.raft_harness import virtual
 from timeball import App, NotFound, current_execution
-from timeball.client import Client, Worker, use_client
-from timeball.client.errors import from_problem
+from timeball.client import Worker, use_client
 from timeball.client.messages import ServedQueue, TaskDeclarations
 from timeball.client.tasks.declarations import own_queues, task_declarations
 from timeball.client.testing import VirtualCluster
@@ -133,14 +132,3 @@ async def test_worker_of_an_earlier_release_is_another_fleet_only_in_a_declared_
     job = await owner.with_options(queue=queue).aenqueue()
     [found] = await asyncio.gather(reader.ajob(job.id), return_exceptions=True)
     assert found == job if reader is owner else isinstance(found, NotFound)
-
-
-async def test_task_finds_its_job_in_a_former_queue_at_a_node_of_an_earlier_release(
-    client, monkeypatch
-):
-    async def no_route(*_, **__):
-        raise from_problem(NotFound("no route for this path").problem())
-
-    monkeypatch.setattr(Client, "other_fleet", no_route)
-    job = await tenant(queue="old").aenqueue()
-    assert await tenant(queue="new").ajob(job.id) == job

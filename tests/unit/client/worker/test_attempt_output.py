@@ -15,7 +15,7 @@ from click.testing import CliRunner
 
 from support.fixtures import set_release
 from support.tasks.logging_handlers import log, log_and_end
-from timeball.client import Failure, InvalidRequest, Retry, Success, Worker
+from timeball.client import Failure, Retry, Success, Worker
 from timeball.client.cli import main
 from timeball.client.messages import MAX_ATTEMPT_OUTPUT
 from timeball.client.runners.command import CommandRunner
@@ -173,22 +173,6 @@ async def test_a_command_keeps_its_output_whatever_the_outcome(cluster, command,
 
     (attempt,) = await run(cluster.client(), handler, [None], keep_logs="none")
     assert (attempt.outcome, attempt.output) == (outcome, output)
-
-
-async def test_an_old_server_gets_the_reports_without_output(cluster):
-    client = cluster.client()
-
-    def of_release(send):
-        async def report(items):
-            if any(item.output for item in items):
-                raise InvalidRequest.at("items[0].output", "unknown field")
-            return await send(items)
-
-        return report
-
-    client.complete, client.fail = of_release(client.complete), of_release(client.fail)
-    attempts = await run(client, log_and_end, [("a", "fail"), ("b", "succeed")], keep_logs="all")
-    assert [(one.outcome, one.output) for one in attempts] == [("failed", ""), ("succeeded", "")]
 
 
 async def test_report_is_accepted_without_its_output_below_feature_level_4(cluster):

@@ -10,7 +10,6 @@ import pytest
 
 from timeball.client import (
     App,
-    InvalidRequest,
     LeaseLost,
     NonRetryable,
     Retry,
@@ -248,26 +247,6 @@ async def test_stopping_worker_keeps_outcomes_until_its_deadline(shop, caplog, g
     assert await shop.outcomes() == 13 * [outcome]
     named = " ".join(line for line in caplog.messages if "could not be reported" in line)
     assert {job.id in named for job in shop.jobs} == {grace_s == 30}
-
-
-async def test_stopping_worker_keeps_its_leases_on_an_older_server(shop):
-    @shop.app.task
-    async def export() -> None:
-        shop.began.set()
-        await asyncio.sleep(25)
-
-    await shop.start(export)
-    heartbeat, rejected = shop.worker.client.heartbeat, []
-
-    async def of_older_server(items, **options):
-        if any(getattr(item, "stopping", False) for item in items):
-            rejected.append(items)
-            raise InvalidRequest.at("items[0].stopping", "unknown field")
-        return await heartbeat(items, **options)
-
-    shop.worker.client.heartbeat = of_older_server
-    await shop.worker.stop(30 * SECOND)
-    assert (await shop.outcomes(), len(rejected)) == (["succeeded"], 1)
 
 
 async def test_task_with_a_hook_around_it_that_returns_within_its_lease_runs_once(shop):

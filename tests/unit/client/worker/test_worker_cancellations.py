@@ -88,18 +88,17 @@ async def test_every_kind_of_cancellation_is_prompt(way):
 
 
 @virtual
-async def test_heartbeat_delivers_the_cancellation_if_the_server_is_older():
+async def test_heartbeat_delivers_the_cancellation_if_the_wait_for_it_fails():
     async def no_route(*_, **__):
-        requests.append(None)
         raise NotFound("no route")
 
-    client, sleeper, requests = (await AuthNodes().start()).client(), Sleeper(), []
+    client, sleeper = (await AuthNodes().start()).client(), Sleeper()
     client.cancellations = no_route
     async with Worker(client, tasks=[sleeper.task]):
         job = await sleeper.task.submit(client)
         await asyncio.sleep(1)
         (delay_s,) = await sleeper.delays_s(client.cancel(job.job_id))
-    assert (delay_s > PROMPT_S, len(requests)) == (True, 1)
+    assert delay_s > PROMPT_S
 
 
 @virtual

@@ -10,10 +10,8 @@ from datetime import datetime
 
 import pytest
 
-from support.fixtures import set_release
-from timeball.client import InvalidRequest, Retry, Worker
+from timeball.client import Retry, Worker
 from timeball.client.testing import VirtualCluster
-from timeball.cluster.state.schema import feature_levels
 
 log = logging.getLogger("app")
 THRICE = Retry(max_attempts=3, backoff="list", delays_ms=(10,))
@@ -125,24 +123,9 @@ async def test_a_last_attempt_does_not_time_out_while_its_start_is_in_flight(clu
     assert [attempt.outcome for attempt in view.attempts] == ["succeeded"]
 
 
-@pytest.mark.parametrize("why", ["level 4", "old server", "option"])
-async def test_retry_waits_for_the_timed_out_thread_if_the_cluster_ends_its_lease(
-    cluster, hanging, why
-):
+async def test_retry_waits_for_the_timed_out_thread_if_the_cluster_ends_its_lease(cluster, hanging):
     client = cluster.client()
-    heartbeat = client.heartbeat
-
-    async def of_old_server(items, **options):
-        if any(getattr(item, "reports_timeout", False) for item in items):
-            raise InvalidRequest.at("items[0].reports_timeout", "unknown field")
-        return await heartbeat(items, **options)
-
-    if why == "level 4":
-        set_release(cluster, feature_levels.REPORTED_TIMEOUTS - 1)
-    elif why == "old server":
-        client.heartbeat = of_old_server
-    options = {"hold_timeouts": False} if why == "option" else {}
-    async with Worker(client, "default", hanging, **options) as worker:
+    async with Worker(client, "default", hanging, hold_timeouts=False) as worker:
         hung = await hanging.submit(client)
         await cluster.advance(seconds=30)
         started, view = list(hanging.started), await client.execution(hung)

@@ -13,7 +13,7 @@ import pytest
 
 from support.backups import backup_of
 from timeball.client import Client, SyncClient
-from timeball.client.errors import NotFound, Unavailable
+from timeball.client.errors import Unavailable
 
 
 @pytest.fixture
@@ -77,18 +77,6 @@ async def test_sync_client_overwrites_a_backup_file_on_request(backup, tmp_path)
             with pytest.raises(OSError, match="Not a regular file"):
                 client.backup(tmp_path, overwrite=True)
     assert file.read_bytes() == backup
-
-
-async def test_backup_from_a_node_of_an_earlier_release_fails_with_an_explanation(tmp_path):
-    body = b'{"type":"urn:timeball:problem:not-found","title":"","status":404,"detail":"no route"}'
-    head = b"HTTP/1.1 404 Not Found\r\nContent-Type: application/problem+json\r\n"
-    async with (
-        node(head + b"Content-Length: %d\r\n\r\n" % len(body) + body) as url,
-        Client(url) as client,
-    ):
-        with pytest.raises(NotFound, match="upgrade that node"):
-            await client.backup(tmp_path / "backup")
-    assert not list(tmp_path.iterdir())
 
 
 async def test_backup_to_a_stream_is_not_started_again_after_it_broke_off(backup):
