@@ -17,7 +17,8 @@ from support.sim.http import Lost, Refused, Stream, node_at, render_request
 from support.sim.loop import Process
 from support.sim.node import Place
 from timeball.client import Client, SyncClient, messages
-from timeball.client.api.base import Surroundings, loop_ms
+from timeball.client.api.base import Environment as ClientEnvironment
+from timeball.client.api.base import loop_ms
 from timeball.client.api.batching import LoopBatcher
 from timeball.client.api.connection import InsecureKeyWarning
 from timeball.client.errors import NotCaughtUp, OutcomeUnknown, Overloaded, StorageFull, Unavailable
@@ -50,7 +51,7 @@ def real_client(
             rng.sample(urls, len(urls)),
             rng=random.Random(rng.random()),
             transport=_Transport(around, place, process),
-            surroundings=Surroundings(around.true_ms),
+            surroundings=ClientEnvironment(around.true_ms),
             **options,
         )
     # A client with a transport of its own would share requests only if it gathers creates.
