@@ -8,8 +8,8 @@ With the model as a key, a hold after a 429 need not stop a fallback.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -20,15 +20,12 @@ from timeball.client.definitions.named_limits import AnyLimit, as_limits
 from timeball.client.durable.methods.acquisitions import uses_of
 from timeball.client.errors import TimeballError
 from timeball.client.handlers import service_errors
-from timeball.client.handlers.context import ExecutionContext, current_execution
+from timeball.client.handlers.context import current_execution
 from timeball.client.messages import MAX_COST, LimitUse
 
 Limits = Iterable[AnyLimit]
 CountTokens = Callable[[Any], int | None]
 """Returns the tokens of a stored response; 0 or None if the provider has not reported them."""
-
-_IN_FLIGHT: list[tuple[ExecutionContext, set[tuple[str, str]]]] = []
-"""The requests of this process that have a place in a limit, with their limits and keys."""
 
 
 class ModelLimits:
@@ -72,8 +69,7 @@ class ModelLimits:
 
         async def call() -> Any:
             try:
-                with _in_flight(run, acquisition):
-                    return await request()
+                return await request()
             except Exception as error:
                 # The call is not retried here, or a fallback model would never get its turn.
                 if (pause := pause_after(error)) is not None:
@@ -106,8 +102,7 @@ class ModelLimits:
 
         def call() -> Any:
             try:
-                with _in_flight(run, acquisition):
-                    return request()
+                return request()
             except Exception as error:
                 if (pause := service_errors.pause_after(error)) is not None:
                     with suppress(TimeballError):
@@ -124,25 +119,6 @@ class ModelLimits:
         # `uses` has the order of `_all`. If the provider reports no tokens, the estimate stands.
         of_tokens = uses[len(self._fixed) :]
         return [replace(use, cost=min(tokens, MAX_COST)) for use in of_tokens] if tokens else []
-
-
-@contextmanager
-def _in_flight(run: ExecutionContext, acquisition: str) -> Iterator[None]:
-    """Warn if two requests of a job use its one place in a limit at once."""
-    durable = run.start_durable()
-    paid = durable.stored[durable.scopes.qualify(acquisition)].acquisition
-    # `max_concurrency` counts jobs, so all acquisitions of one job share one place.
-    keys = {(use.name, use.key) for use in paid.limits} if paid and paid.has_places else set()
-    _IN_FLIGHT.append((run, keys))
-    try:
-        if sum(other is run and bool(keys & taken) for other, taken in list(_IN_FLIGHT)) > 1:
-            run.warn(
-                "the job makes model calls in parallel, which share its one place in a limit's "
-                "max_concurrency and so can exceed it; make them in turn, or in child tasks"
-            )
-        yield
-    finally:
-        _IN_FLIGHT.remove((run, keys))
 
 
 def _name_before(name: str) -> str:

@@ -70,7 +70,7 @@ def job_fields(given: Mapping[str, Any], allowed: Collection[str], caller: str) 
         # Python does not check the keys of `**options` against their `TypedDict`.
         if name not in allowed:
             # This raises first for a name from another task queue, and gives Timeball's spelling.
-            hints.refuse_keywords(caller, [name], hints.OPTIONS)
+            hints.refuse_keywords(caller, [name])
             raise TypeError(
                 f"{caller}: unknown option {name!r}{suggestion(name, allowed)}; "
                 f"allowed: {', '.join(allowed)}"

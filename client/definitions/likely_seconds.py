@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import functools
-import inspect
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
 from timeball.client.definitions.times import ScheduleWarning
-from timeball.client.messages.hints import DELAY_KEYWORDS, refuse_keywords
 from timeball.client.runtime.mistakes import is_called_by_user, warn_of_mistake
 from timeball.client.runtime.running import EXECUTION
 
@@ -41,12 +39,10 @@ def warn_if_seconds(number: object, written: str) -> None:
 
 def checks_delay(init: F) -> F:
     """Check a constructor whose first argument is a delay. A keyword names the unit."""
-    known = inspect.signature(init).parameters
 
     @functools.wraps(init)
     def checked(self: object, *args: Any, **kwargs: Any) -> None:
         name = type(self).__name__
-        refuse_keywords(f"{name}()", kwargs.keys() - known, DELAY_KEYWORDS)
         # Timeball's own calls pass real milliseconds, which must not cause a warning.
         if args and is_called_by_user():
             warn_if_seconds(args[0], f"{name}: {args[0]}")

@@ -30,7 +30,6 @@ from timeball.client.handlers.enqueue_log import Enqueues
 from timeball.client.handlers.limit_methods import RunLimits
 from timeball.client.messages import Delivery, NewStep, StepContext, clip
 from timeball.client.messages.durations import either
-from timeball.client.runtime.internals import internal
 from timeball.client.runtime.mistakes import is_called_by_user, report_to_test
 from timeball.client.runtime.running import EXECUTION
 from timeball.client.workflows.follow_ups import FollowUp, FollowUps
@@ -188,7 +187,6 @@ class WorkerAccess(NamedTuple):
     """Keeps a block out of the timeout of the lease with this token, in any thread."""
 
 
-@internal
 class _WorkerSide(HasDurable):
     """The part of an `ExecutionContext` that the worker and the client use."""
 

@@ -41,7 +41,6 @@ from timeball.client.messages import (
     Suspension,
 )
 from timeball.client.messages.durations import either
-from timeball.client.runtime.internals import internal
 from timeball.client.runtime.running import EXECUTION
 from timeball.client.workflows.steps import Step
 
@@ -215,7 +214,6 @@ class Durable(Protocol):
     def free_checkpoints(self) -> None: ...
 
 
-@internal
 class HasDurable(HasDurableState):
     """`HasDurableState` with its type."""
 

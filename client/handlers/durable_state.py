@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from timeball.client.runtime.internals import internal
 
-
-@internal
 class HasDurableState:
     """A base of each class that adds durable calls to `ExecutionContext`."""
 

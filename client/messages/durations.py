@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
-from timeball.client.messages.hints import CONSTRUCTOR_KEYWORDS, refuse_keywords
+from timeball.client.messages.hints import refuse_keywords
 
 T = TypeVar("T")
 
@@ -80,7 +80,7 @@ class PlainDurations(msgspec.StructMeta):
             try:
                 return super().__call__(*args, **with_ms_names(keywords, cls.__struct_fields__))
             except TypeError:
-                name = cls.__name__
-                unknown = sorted(keywords.keys() - cls.__struct_fields__)
-                refuse_keywords(f"{name}()", unknown, CONSTRUCTOR_KEYWORDS.get(name, {}))
+                # A `delay` here is that of `Debounce` or `Retry`, which its hint does not fit.
+                unknown = sorted(keywords.keys() - {"delay", *cls.__struct_fields__})
+                refuse_keywords(f"{cls.__name__}()", unknown)
                 raise

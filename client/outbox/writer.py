@@ -146,7 +146,6 @@ class Writer(Forwarder):
         self._databases = self._databases or [database]
         outbox = (database.name, await _insert(connection, dialect, rows))
         keys = [row.key for row in rows]
-        await connection.watch_for_commit()
         if self._current is not None and not uses_network(self._current):
             # The engine of a test may be another one than that of the app's outbox.
             named = [each for each in self._databases if each.name == database.name]

@@ -25,7 +25,7 @@ from timeball.client.definitions.code_digest import LoadedCode
 from timeball.client.definitions.sensitive import MASK, Masker
 from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.messages import MAX_STORED_BYTES
-from timeball.client.messages.hints import OPTIONS, START_OPTIONS
+from timeball.client.messages.hints import HINTS
 from timeball.client.messages.validation import explain, suggestion
 from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks.call_shape import CallShape
@@ -45,6 +45,7 @@ from timeball.client.values.simple import SimpleArguments
 from timeball.client.values.unchecked import UNCHECKED, log_misfit
 from timeball.client.values.value_types import ANY, ValueType, item_type
 
+_START_OPTIONS = frozenset({"countdown", "delay", "eta", "run_at"})
 _OPTIONS_GO = " (job options go in with_options)"
 _GOT_VALUE = re.compile(r""", got (?:['"].*|-?[\d.e+-]+)$""", re.DOTALL)
 
@@ -184,12 +185,12 @@ class Parameters:
             hint = "".join(_option_hint(name) or self._spelling_hint(name) for name in unknown)
             raise TypeError(f"{self._task}: {error}{hint}") from None
         # `**kwargs` accepts a name such as `delay`, so the mistake would cause no error.
-        for name in kwargs.keys() & START_OPTIONS:
+        for name in kwargs.keys() & _START_OPTIONS:
             if name in self._named or isinstance(kwargs[name], str | None):
                 continue
             warn_of_mistake(
                 f"{self._task}: {name} is passed to the function, and does not delay the job; "
-                f"{START_OPTIONS[name]}, or give the function a parameter of that name"
+                f"{HINTS[name]}, or give the function a parameter of that name"
             )
         return sent
 
@@ -400,7 +401,7 @@ def _option_hint(name: str) -> str:
     """Return what to add to the error for a keyword that was probably meant as a job option."""
     if name == "headers" or CreateKeywords.__annotations__.keys() & {name, f"{name}_ms"}:
         return f"; for {name}, use with_options({name}=...).enqueue(...)"
-    if (hint := OPTIONS.get(name)) is None:
+    if (hint := HINTS.get(name)) is None:
         return ""
     return f"; for {name}, {hint}" + ("" if "with_options" in hint else _OPTIONS_GO)
 

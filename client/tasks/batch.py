@@ -87,8 +87,7 @@ class BatchTask(Task[[T], R]):
         self._of_list = function
         (self._argument,) = self._parameters.signature.parameters
         self._per = [path.split(".") for path in per]
-        # An assignment would make editors offer this internal name; see `runtime.internals`.
-        vars(self)["batch_per"] = tuple(f"{self._argument}.{path}" for path in per)
+        self.batch_per = tuple(f"{self._argument}.{path}" for path in per)
         item = self._parameters.type_of(self._argument).kind
         fields = fields_of(item)
         for first, *_ in self._per:

@@ -22,7 +22,7 @@ from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, 
 from contextlib import contextmanager
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, cast, overload
 
 from timeball.client.api.client import Client
 from timeball.client.api.job_keywords import CreateKeywords
@@ -45,10 +45,9 @@ from timeball.client.hooks.enqueue import (
 )
 from timeball.client.hooks.registry import Hooks
 from timeball.client.messages import DeclaredJob, NewJob, NewStep, Reaction, Recurring, Retry
-from timeball.client.messages.hints import TASK_ATTRIBUTES, explain_attributes
+from timeball.client.messages.hints import explain_attribute
 from timeball.client.messages.schedules import time_zone_of
 from timeball.client.outbox.destination import refuse_other_use, wait_limit
-from timeball.client.runtime.internals import internal
 from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks.app_middleware import around_create, creator
 from timeball.client.tasks.arguments import Parameters, TypeHint
@@ -128,31 +127,7 @@ def recording_definitions() -> Iterator[list[Task[..., Any]]]:
         _recordings.pop()
 
 
-@internal
-class _WorkerSide:
-    """The part of a `Task` that workers, test clusters and deploy checks use.
-
-    `@internal` hides it from an editor's completion. An assignment in `Task` would show an
-    attribute again, so `Task` sets these through `vars(self)`.
-    """
-
-    _parameters: Parameters
-    fit: Fit
-    """Says whether a job's arguments fit this version of the function, or it must be declined."""
-    handling: HandlerSpec
-    declared_options: Options
-    """The options of the decorator. A copy made by `with_options` keeps them."""
-    batch_per: tuple[str, ...] = ()
-    """Of a batch task: the paths of the values that are equal within a batch."""
-    is_declared = True
-    """Whether workers describe it to the cluster, so that any language can call it."""
-
-    def arguments(self, args: dict[str, Any], types: Sequence[TypeHint] = ()) -> dict[str, Any]:
-        """Decode an envelope's `args` and `types` for the function. Raises `InvalidArguments`."""
-        return self._parameters.decode(args, types)
-
-
-class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
+class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
     """A function whose calls can be submitted as jobs. Create one with the `task` decorator.
 
     In `Task[P, R]`, `P` stands for the function's parameters and `R` for its return type.
@@ -166,6 +141,14 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         options: The job options, as a dict.
         headers: The headers that `with_options` has set.
     """
+
+    batch_per: tuple[str, ...] = ()
+    """Of a batch task: the paths of the values that are equal within a batch."""
+    is_declared = True
+    """Whether workers describe it to the cluster, so that any language can call it."""
+
+    if not TYPE_CHECKING:
+        __getattr__ = explain_attribute
 
     def __init__(
         self,
@@ -237,12 +220,14 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
             self._parameters.modules += (app.module,)
         self.__name__ = str(getattr(function, "__name__", self.name))
         self.__qualname__ = getattr(function, "__qualname__", self.name)
-        vars(self).update(
-            fit=Fit(self.name, self._parameters.signature, wait_for_worker),
-            handling=handling(self._handler(run_in), run_in, f"the task {self.name!r}"),
-            declared_options=self.options,
-            declared_schedules=[],
+        self.fit = Fit(self.name, self._parameters.signature, wait_for_worker)
+        """Says whether a job's arguments fit this version of the function, or it is declined."""
+        self.handling: HandlerSpec = handling(
+            self._handler(run_in), run_in, f"the task {self.name!r}"
         )
+        self.declared_options: Options = self.options
+        """The options of the decorator. A copy made by `with_options` keeps them."""
+        self.declared_schedules = []
 
         # These come last, so that a definition which raises is known nowhere.
         note_definition(self)  # a reaction decodes the ended job's arguments by its task
@@ -477,7 +462,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
                 if task.queue != self.queue and len(handles) == len(jobs):
                     read = partial(task._result, client)
                     # A prepared call may have its own key, so its job may be a duplicate.
-                    handles[at] = bind(client, read, lambda: True, handles[at])
+                    handles[at] = bind(client, read, None, handles[at])
             if waiting is not None:
                 waiting.raise_if_given_up(handles)
             log_refusals(handles)
@@ -637,10 +622,11 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
 
         A payload has none of the task's options. For a recurring job, `put_schedule` keeps them.
         """
-        call = self._envelope(args, kwargs)
-        if self.options:
-            vars(call)["task_options"] = self.options  # `put_job` warns that they are not applied
-        return call
+        return self._envelope(args, kwargs)
+
+    def arguments(self, args: dict[str, Any], types: Sequence[TypeHint] = ()) -> dict[str, Any]:
+        """Decode an envelope's `args` and `types` for the function. Raises `InvalidArguments`."""
+        return self._parameters.decode(args, types)
 
     def _envelope(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Envelope:
         """Check the arguments of a call, and return its payload."""
@@ -697,19 +683,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
             warn = partial(with_periodic_warning, self.name, is_declared)
             create = partial(then, client, create, warn)
         read = partial(self._result, client)
-        return then(client, create, partial(bind, client, read, self._may_have_duplicates))
-
-    def _may_have_duplicates(self) -> bool:
-        """Whether an enqueue can return an existing job. Hooks and middleware may add a key.
-
-        If it cannot, the handle's `status` is always "created", and reading it is a mistake.
-        """
-        return bool(
-            self.options.keys() & {"idempotency_key", "request_id", "debounce"}
-            or isinstance(self.declared_options.get("schedule"), Recurring)
-            or self._hooks.before_enqueue
-            or (self.app and self.app.create_middleware)
-        )
+        return then(client, create, partial(bind, client, read, None))
 
     def _declarations(self, call: Envelope) -> list[DeclaredJob]:
         """Return what workers declare under each name, if this is that call on a schedule.
@@ -874,6 +848,3 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
 def result_type_of(task: Task[..., Any]) -> ResultType:
     """Return what encodes and decodes a task's results. This is no part of a task's interface."""
     return task._result_type
-
-
-explain_attributes(Task, "a task", TASK_ATTRIBUTES)  # such as Celery's `delay`

@@ -10,7 +10,7 @@ from timeball.client.messages.validation import explain
 from timeball.client.tasks.arguments import InvalidArguments, TypeHint
 
 
-class Envelope(TaskCall, frozen=True, omit_defaults=True, dict=True):
+class Envelope(TaskCall, frozen=True, omit_defaults=True):
     """The payload of a task's job: the task's name and its arguments by name.
 
     `headers` carry metadata of the call, such as a trace context. `types` restore Python types that

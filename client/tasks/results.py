@@ -35,7 +35,6 @@ from msgspec.structs import astuple
 
 from timeball.client.api import facts
 from timeball.client.api.client import Client
-from timeball.client.api.handle_checks import explain_mistakes
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync
 from timeball.client.api.wait_reasons import REASON_TIMEOUT_MS, known_reason, with_reason
 from timeball.client.definitions.times import Duration, duration_ms
@@ -52,6 +51,7 @@ from timeball.client.messages import (
     SleepEnded,
 )
 from timeball.client.messages.durations import either
+from timeball.client.messages.hints import explain_attribute
 from timeball.client.outbox.destination import (
     ID_PREFIX,
     RowPending,
@@ -60,7 +60,6 @@ from timeball.client.outbox.destination import (
     reading_client,
     wait_limit,
 )
-from timeball.client.runtime.internals import internal
 from timeball.client.runtime.running import calling_execution
 from timeball.client.tasks.replies import Asking, SyncAsking
 from timeball.client.tasks.streams import StreamReader, SyncStreamReader
@@ -179,20 +178,7 @@ def _warn_of_held_slot(context: Any, task: str) -> None:
     )
 
 
-@internal
-class _Binding:
-    """Makes handles. It is a base of its own only to keep `of` out of an editor's completion."""
-
-    __slots__ = ()
-
-    @classmethod
-    def of(cls, created: JobCreated, read: Callable[..., Any], client: Any = None) -> Self:
-        job = cls(*astuple(created))
-        vars(job).update(read=read, client=client)
-        return job
-
-
-class _BoundJob(JobCreated, _Binding, frozen=True, gc=True, dict=True):
+class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
     """A `JobCreated` that remembers its task and client.
 
     They are not fields, so it is encoded and printed as a `JobCreated`. The struct is frozen, so
@@ -202,6 +188,15 @@ class _BoundJob(JobCreated, _Binding, frozen=True, gc=True, dict=True):
     Handles of one execution are equal, however they were obtained: that of an enqueue has other
     fields than that of `Task.job`. A job that a batch has refused has a `problem` and no id.
     """
+
+    if not TYPE_CHECKING:
+        __getattr__ = explain_attribute
+
+    @classmethod
+    def of(cls, created: JobCreated, read: Callable[..., Any], client: Any = None) -> Self:
+        job = cls(*astuple(created))
+        vars(job).update(read=read, client=client)
+        return job
 
     def __eq__(self, other: object) -> bool:
         if isinstance(other, _BoundJob) and self.id:
@@ -626,28 +621,14 @@ class TaskJob(_BoundJob, Asking, Generic[T_co], frozen=True):
         )
 
 
-explain_mistakes(SyncTaskJob, TaskJob)  # habits from other task queues, such as polling `status`
-
-
-def bind(
-    client: Client | SyncClient,
-    read: Callable[..., Any],
-    status_may_differ: Callable[[], bool],
-    created: Any,
-) -> Any:
-    """Give a `JobCreated`, or each in a list, the methods of a handle.
-
-    `status` is the outcome of the enqueue, and users mistake it for the job's state. Reading it
-    warns, unless `status_may_differ` says that it can be more than "created", as with a key.
-    """
+def bind(client: Client | SyncClient, read: Callable[..., Any], _: object, created: Any) -> Any:
+    """Give a `JobCreated`, or each in a list, the methods of a handle."""
     if isinstance(created, list):
-        return [bind(client, read, lambda: True, each) for each in created]  # any may be refused
+        return [bind(client, read, None, each) for each in created]
     if not isinstance(created, JobCreated):  # a user's test has replaced the client by a mock
         return created
     kind = TaskJob if isinstance(client, Client) else SyncTaskJob
-    job: _BoundJob = kind.of(created, read, client)
-    vars(job)["status_may_differ"] = status_may_differ
-    return job
+    return kind.of(created, read, client)
 
 
 # A `list` is invariant, so a program that annotates a batch as `list[JobCreated]` would not pass

@@ -18,11 +18,6 @@ class StopRequests:
         self._latest_tick = 0
         self._listeners: list[tuple[int, Callable[[], None]]] = []
 
-    @property
-    def has_listeners(self) -> bool:
-        """Whether a worker of the app runs in this process."""
-        return any(pid == os.getpid() for pid, _ in self._listeners.copy())
-
     def send(self) -> None:
         """Call the listeners in this thread."""
         self._latest_tick = next(TICKS)

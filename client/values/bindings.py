@@ -61,21 +61,6 @@ class Binding:
             and not (self._name.endswith("<lambda>") and self.has_other_variables(other))
         )
 
-    def may_be_same_call(self, other: Binding) -> bool:
-        """Whether both differ only where a retry may pass its timeout or its number.
-
-        That is in what a lambda or a partial binds, or in keywords beside equal arguments.
-        """
-        (args, kwargs) = self._given
-        (other_args, other_kwargs) = other._given
-        # This only decides on a warning: such a call gets a new key, so its effect may happen
-        # twice.
-        return (
-            (self._name, self._code) == (other._name, other._code)
-            and _is_equal(args or kwargs, other_args or other_kwargs)
-            and _are_alike(self._owner, other._owner)
-        )
-
     def has_other_variables(self, other: Binding) -> bool:
         """Whether a function has been defined again, with other values in its closure."""
         is_one_def = self._function == other._function and not self._name.endswith("<lambda>")

@@ -12,7 +12,6 @@ from typing import Any, Generic, Literal, Self, TypeVar, overload
 
 from timeball.client.api import facts
 from timeball.client.api.client import Client
-from timeball.client.api.handle_checks import explain_mistakes
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync, then
 from timeball.client.api.wait_reasons import REASON_TIMEOUT_MS, known_reason, with_reason
 from timeball.client.definitions.times import Duration
@@ -223,9 +222,6 @@ class WorkflowRun(_Run, Generic[T_co]):
         )
 
 
-explain_mistakes(SyncWorkflowRun, WorkflowRun)
-
-
 class Workflow(Generic[T_co]):
     """A graph of steps: those given, and all that they wait for. It can be submitted many times.
 
@@ -353,13 +349,7 @@ class Workflow(Generic[T_co]):
 
         def run(created: WorkflowCreated) -> _Run:
             kind = WorkflowRun if isinstance(client, Client) else SyncWorkflowRun
-            handle: _Run = kind(
-                created.workflow_id, created.status, partial(self.result, client), client
-            )
-            # Reading `status` warns that it is not `state()`, unless a key can make it "duplicate".
-            # The dataclass is frozen, so this goes through `vars`.
-            vars(handle)["status_may_differ"] = partial(bool, idempotency_key)
-            return handle
+            return kind(created.workflow_id, created.status, partial(self.result, client), client)
 
         def create(steps: dict[str, NewStep]) -> Any:
             return client.create_workflow(steps, name=self.name, idempotency_key=idempotency_key)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from timeball.client.messages.hints import APP_ATTRIBUTES, JOB_ATTRIBUTES, TASK_ATTRIBUTES
-
 CLIENT = "timeball.client"
 MESSAGES = "timeball.client.messages"
 WORKER_MESSAGES = f"{MESSAGES}.worker"
@@ -160,7 +158,7 @@ INTERNAL = {
     f"{CLIENT}.errors": "PROBLEM_PREFIX INBOX_FULL STORE_CHANGED ACCESS_ERRORS from_problem",
     f"{CLIENT}.fencing.postgres": "Connection AsyncConnection Cursor",
     f"{CLIENT}.middleware": "Given Made around_create_many chain",
-    "App": " ".join(["create_middleware include middleware module", *APP_ATTRIBUTES]),
+    "App": "create_middleware include middleware module",
     "Backoff": "bound_ms draw_ms",
     "Client": "connection_settings direct_urls rng surroundings",
     "ExecutionContext": "add_output cancel follow_ups is_interrupted lose output packed_progress "
@@ -174,12 +172,10 @@ INTERNAL = {
     "QueueDraining": "at",
     "Signal": "calling set",
     "SyncClient": "stepped",
-    "SyncTaskJob": " ".join(["of", *JOB_ATTRIBUTES]),
-    "Task": "arguments batch_per declared_options declared_schedules fit handling is_declared "
-    + " ".join(TASK_ATTRIBUTES),
-    "TaskJob": " ".join(["of", *JOB_ATTRIBUTES]),
+    "SyncTaskJob": "of",
+    "Task": "arguments batch_per declared_options declared_schedules fit handling is_declared",
+    "TaskJob": "of",
     "VirtualCluster": "way",
-    **dict.fromkeys(["WorkflowRun", "SyncWorkflowRun"], " ".join(JOB_ATTRIBUTES)),
 }
 """For each module or class, the released names that only Timeball itself should use."""
 

@@ -443,7 +443,7 @@ def problems_of(world: InterruptedWorld, execution, items: list[str], unread: li
         return [] if is_named else [f"{world.wrong_values} got wrong values silently"]
     problems = [] if seen == expected.seen else [f"it saw {seen}, not {expected.seen}"]
     problems += problems_of_items(world, items)
-    if not ("was False because" in warnings and any(node.kind in CHANGING for node in nodes)):
+    if not ("passed over" in warnings and any(node.kind in CHANGING for node in nodes)):
         problems += world.wrong_answers
     problems += problems_of_limits(world, warnings) + problems_of_messages(world, seen, unread)
     effects = world.effects + Counter(each.value for each in unread if each.name == "echo")

@@ -422,7 +422,6 @@ class CallRunner:
         # A branch may be cancelled before it has caught up.
         if not (self._interruptions.unreached or self.cleanup.is_due):
             self._changes.warn_of_unreached()
-            self.patches.warn_of_unreached()
             self._interruptions.warn_of_unfound()
             self._table.streams.end_replay()
 

@@ -21,8 +21,7 @@ is new, and stores ["tax", 4, True, ""].
 An answer is queued at once, so it is stored before any call that begins later. A later call without
 an answer therefore comes from code without the patch. Outcomes are replayed in order (see
 `recorded_order`), so this holds across async branches, unless one waits outside a durable call and
-lags behind: its unmade calls then make another branch's patch False. Such an answer is *doubted*,
-and the run gets a warning unless a stored call of the patch's own branch follows.
+lags behind: its unmade calls then make another branch's patch False.
 
 An async branch never waits for its answer. A wait would let another branch overtake it, so adding
 or removing a patch would change the result of a race.
@@ -63,8 +62,6 @@ _AHEAD: ContextVar[object] = ContextVar("timeball_ahead", default=None)
 """The call of the handler, if this branch has seen an outcome that no earlier run has seen."""
 _PREVIOUS: ContextVar[str] = ContextVar("timeball_previous", default="")
 """The name of this branch's latest durable call or deadline."""
-_DOUBTED: ContextVar[tuple[str, ...]] = ContextVar("timeball_doubted", default=())
-"""The patches that were False in this branch since it last made a stored call."""
 
 
 class Patches:
@@ -90,16 +87,10 @@ class Patches:
         self._true_passes: set[tuple[str, int]] = set()
         self._last_false: dict[str, int] = {}
         """By name, the last pass that is False."""
-        self._reasons: dict[str, str] = {}
-        """By a stored call that was still to be made, a patch that was False because of it."""
-        self._stored_reasons: dict[tuple[str, int], str] = {}
         for fact in table.delivered.values():
             if fact.name.startswith(PATCH):
-                name, number, is_new, reason = fact.value
+                name, number, is_new, _ = fact.value
                 self._note(name, number, is_new)
-                self._stored_reasons[name, number] = reason
-        self._doubted: set[str] = set()
-        """The patches that may be False only because of the calls of another branch."""
         self._names = UsedNames()
         self._passes: dict[str, tuple[object, int, bool]] = {}
         """By name: the line that has asked first, how often it has, and its latest answer."""
@@ -113,10 +104,6 @@ class Patches:
         if (place := self._places.get(name)) is not None:
             self._reached = max(self._reached, place)
             _REACHED.set((self, max(self._reached_in_branch(), place)))
-            if self._doubted:
-                # A stored call of this branch follows its patches, so their False was right.
-                self._doubted -= set(self._doubted if _is_only_branch() else _DOUBTED.get())
-                _DOUBTED.set(())
 
     def note_entry(self, deadline: DurableCall, has_ended: bool) -> None:
         """Record that the current branch enters a time limit.
@@ -154,22 +141,17 @@ class Patches:
             # Raises if concurrent branches use the name, since a replay could swap their passes.
             self._names.number(DurableCall(name), current_branch(), lambda _: True)
         is_new = (name, number) in self._true_passes
-        reason = self._stored_reasons.get((name, number), "")
         if not is_new and number > self._last_false.get(name, 0):  # no run has answered this pass
             is_thread = current_loop() is None
             has_passed = self._has_thread_passed() if is_thread else self._has_passed()
             is_new = not has_passed
+            reason = ""
             if has_passed:
                 reason = self._unmade[-1][1] if self._unmade else ""
                 # Only the last False is needed, so one fact serves all the passes of a replay.
                 self._table.unqueue(_fact_of(name, self._last_false.get(name, 0)))
-                if not (is_thread or _is_only_branch()):
-                    self._doubted.add(name)
-                    _DOUBTED.set((*_DOUBTED.get(), name))
             self._note(name, number, is_new)
             self._table.add_value_fact(_fact_of(name, number), [name, number, is_new, reason])
-        if reason:  # the run that has answered may have stopped before it could warn
-            self._reasons[reason] = name
         self._passes[name] = line, number, is_new
         return is_new
 
@@ -181,29 +163,6 @@ class Patches:
         place = self._places.get(fact, math.inf)
         limits = self._time_limits.around()
         return any(x.is_overdue() and self._places[x.expiry] < place for x in limits)
-
-    def warn_of_unreached(self) -> None:
-        """Warn of each False that nothing has confirmed, once the run has replayed all it will."""
-        if self._doubted:
-            # The stored reason may be another branch's call, so name one that is really lost.
-            lost = (x for _, x in reversed(self._unmade or ()) if x not in self._table.made)
-            call = next(lost, "")
-            if call:
-                self._reasons.setdefault(call, min(self._doubted))
-        for call, name in list(self._reasons.items()):
-            if call not in self._table.made:
-                self._context.warn(
-                    f"patched({name!r}) was False because an earlier run had made the call "
-                    f"{call!r}, which this replay has not made. If that call came before the "
-                    "patch, the answer may be wrong: keep making it, and get a loop's items from a "
-                    "checkpoint"
-                )
-        for name in sorted(self._doubted):
-            self._context.warn(
-                f"patched({name!r}) was False, but only other branches have stored later calls. If "
-                "its branch waits outside a durable call before the patch, the answer may be "
-                "wrong: make that wait durable"
-            )
 
     def _note(self, name: str, number: int, is_new: bool) -> None:
         if is_new:

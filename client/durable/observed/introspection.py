@@ -10,7 +10,6 @@ tell, and that answer is the safe one: a run stays in its worker longer, or it g
     has_ready_callbacks  Has a loop anything to run now?
     has_other_timers     Could a timer of this loop be a time limit?
     waits_for_threads    Is a thread only waiting for other threads, or for work from its pool?
-    races_threads        Is a thread waiting for whichever future of a pool ends first?
     is_in_finally        Is the calling code of a handler cleaning up?
     calling_line         Which line has made a call?
 
@@ -243,21 +242,6 @@ def waits_for_threads(thread: threading.Thread) -> bool:
     if frame is None or frame is innermost:
         return False
     return _place_of(frame)[0] == "concurrent.futures._base"
-
-
-def races_threads(thread: threading.Thread) -> bool:
-    """Whether a thread is in `as_completed`, or waits for a first future. False if it cannot tell.
-
-    This decides only a warning.
-    """
-    frame = sys._current_frames().get(thread.ident or 0)
-    while frame is not None and _place_of(frame)[0] == "threading":
-        frame = frame.f_back
-    if frame is None or (place := _place_of(frame))[0] != "concurrent.futures._base":
-        return False
-    if frame.f_back is not None and _place_of(frame.f_back)[0].startswith("langgraph."):
-        return False  # it applies the results of a step in a fixed order
-    return place[1] == "as_completed" or frame.f_locals.get("return_when") == "FIRST_COMPLETED"
 
 
 def _place_of(frame: FrameType) -> tuple[str, str]:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from timeball.client.durable.observed import introspection
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.durable_methods import UNCHECKED, Scope
+from timeball.client.handlers.durable_methods import Scope
 from timeball.client.handlers.threads import HANDLER_THREADS, threads_of
 
 _UNKNOWN_S = 5.0
@@ -36,15 +36,7 @@ class Threads:
 
     def note_caller(self) -> None:
         """Record that the current thread gets the outcome of a blocking call."""
-        self._callers.add(thread := threading.current_thread())
-        own = HANDLER_THREADS.get(self._context, thread)
-        # The order of outcomes is stored only for async calls, so a replay cannot repeat this race.
-        if own is not thread and not UNCHECKED.get() and introspection.races_threads(own):
-            self._context.warn(
-                "durable calls race in threads, and a replay may see them end in another order. "
-                "Read their futures in a fixed order, or race them in an async task. If the order "
-                "does not matter, make the calls inside `with run.unchecked():`"
-            )
+        self._callers.add(threading.current_thread())
 
     @contextmanager
     def blocking(self, names: Sequence[str], scope: Scope | None) -> Iterator[None]:

@@ -89,8 +89,6 @@ class DurableCall:
     """The numbered name, once the run has given it one."""
     repeats = ""
     """The name of the failed call that this one tries again, and whose key it shares."""
-    follows_failed: DurableCall | None = None
-    """The previous call of its name, if that has failed and this is not known to be its retry."""
     series = ""
     """If the name is from `next_name`: the scoped name of the first such call."""
     call_hash = 0

@@ -21,7 +21,7 @@ from uuid import UUID
 
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
 from timeball.client.durable.observed.branches import is_ordered
-from timeball.client.durable.record.calls import DurableCall, ValueCall
+from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.differences import Differences
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
@@ -78,8 +78,6 @@ class _Use:
     tick: int = 0
     unfinished: DurableCall | None = None
     """The latest call of this name that ended without an outcome."""
-    unfinished_count: int = 0
-    """The `count` when it ended."""
 
 
 class UsedNames:
@@ -109,8 +107,6 @@ class UsedNames:
             # A retry keeps the key of the first try, so that a provider applies its effect once.
             call.repeats = use.unfinished.repeats or use.unfinished.name
             use.unfinished = None
-        elif use.unfinished_count == use.count:
-            call.follows_failed = use.unfinished
         use.branch = branch
         use.tick = next(TICKS)
         use.count += 1
@@ -121,7 +117,6 @@ class UsedNames:
         """Record that a call has raised, or was cancelled, before it had an outcome."""
         if (use := self._uses.get(call.scoped_name)) is not None:
             use.unfinished = call
-            use.unfinished_count = use.count
 
 
 def _repeated(call: DurableCall) -> Exception:
@@ -188,7 +183,6 @@ class CodeChanges:
             differs = is_exact is None
         self._note_exact(call, inputs, is_exact)
         if call.name not in table:
-            self._warn_of_new_key(call)
             self._note_canonical(call, inputs)
             # Each fact costs a write, so those of a long loop share one.
             if len(self._exact) <= _PROMPT_EXACT or len(self._unstored_exact) >= _EXACT_PER_VALUE:
@@ -229,21 +223,6 @@ class CodeChanges:
     @cached_property
     def _stored_hashes(self) -> set[int | None]:
         return {each.call_hash for each in list(self._table.stored.values())}
-
-    def _warn_of_new_key(self, call: DurableCall) -> None:
-        """A retry with another timeout looks the same as the next item of a loop."""
-        failed = call.follows_failed
-        if not (isinstance(call, ValueCall) and isinstance(failed, ValueCall)):
-            return
-        # `$tried-` is stored only if the function has read its key, so others get no warning.
-        has_used_key = tried_marker(failed.name) in self._table.stored
-        if has_used_key and call.binding.may_be_same_call(failed.binding):
-            self._context.warn(
-                f"checkpoint {call.given_name!r} has raised, and is called again with other values "
-                "and a new checkpoint_key. If that is a retry, its effect may happen twice: use "
-                f"run.key_for({call.given_name!r}) as the key. If it is for another item, put the "
-                "item in the name"
-            )
 
     def _compare_forms(
         self, call: DurableCall, inputs: Sequence[Any], earlier: Checkpoint

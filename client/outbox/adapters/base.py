@@ -126,9 +126,6 @@ class Borrowed:
         """Return the form that `aenqueue` uses."""
         return self
 
-    async def watch_for_commit(self) -> None:
-        """Call this after an insert: warn if the application forgets the commit, if that shows."""
-
     async def note_test_rows(self, databases: Sequence[Database], keys: Sequence[str]) -> None:
         """In a test, call this after an insert that is meant for one of `databases`."""
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import logging
 import re
 import sys
 from collections.abc import Callable, Sequence
@@ -30,8 +29,6 @@ from timeball.client.outbox.adapters.base import (
 from timeball.client.outbox.table import OutboxTable, require_dialect
 from timeball.client.transport.scopes import current_loop
 
-log = logging.getLogger("timeball.outbox")
-
 _names: WeakKeyDictionary[Engine, str] = WeakKeyDictionary()
 
 
@@ -54,14 +51,6 @@ class _Connection(Borrowed):
     async def driver(self) -> Any:
         return await self._run(lambda connection: connection.connection.driver_connection)
 
-    async def watch_for_commit(self) -> None:
-        session = self._session()
-        # A session that is bound to a connection may leave the commit to that connection's owner.
-        if session is not None and not isinstance(session.bind, Connection):
-            if (watch := session.info.get(_CommitWatch)) is None:
-                watch = session.info[_CommitWatch] = _CommitWatch(session)
-            watch.has_rows |= not await self._run(commits_each_statement)
-
     async def note_test_rows(self, databases: Sequence[Database], keys: Sequence[str]) -> None:
         if (session := self._session()) is not None:
             if (watch := session.info.get(_TestCommits)) is None:
@@ -79,32 +68,6 @@ class _Connection(Borrowed):
         if not self.is_async:
             return function(given.connection() if is_session else given)
         return await (await given.connection() if is_session else given).run_sync(function)
-
-
-class _CommitWatch:
-    """Warns if a session that has rows of the outbox is closed without a commit or a rollback."""
-
-    def __init__(self, session: Any) -> None:
-        self.has_rows = False
-        event.listen(session, "after_commit", self._note_decision)
-        event.listen(session, "after_rollback", self._note_decision)
-        event.listen(session, "after_transaction_end", self._note_end)
-
-    def _note_decision(self, session: Any) -> None:
-        # The end of a savepoint fires these events too, but decides nothing.
-        self.has_rows &= session.in_nested_transaction()
-
-    def _note_end(self, _session: Any, transaction: Any) -> None:
-        if transaction.parent is None and self.has_rows:
-            self.has_rows = False
-            # If an error is propagating, losing the jobs with the transaction is what the caller
-            # expects.
-            if sys.exception() is None:
-                log.warning(
-                    "a session was closed without a commit, so the jobs that were enqueued with "
-                    "using(session) do not exist. Unless an error has caused that, call "
-                    "session.commit() after enqueue, not before"
-                )
 
 
 class _TestCommits:

@@ -82,19 +82,7 @@ def log_banner(
         own = {task.declared_options.get("queue", "default") for task in tasks}
         if queue not in own and not any(x.is_declared for x in tasks if x.queue == queue):
             text = "no task names queue %r, so it gets only the jobs that callers send there%s"
-            meant = [name for name in own if _is_misspelling(queue, name)]
-            level = logging.WARNING if meant else logging.INFO
-            log.log(level, text, queue, suggestion(queue, meant or own))
-
-
-def _is_misspelling(name: str, known: str) -> bool:
-    """Tell `mial` for `mail` from a name with another word or number, such as `mail-eu`."""
-    from difflib import SequenceMatcher  # slow to import
-
-    words, known_words = (re.findall(r"[a-z]+|\d+", each.lower()) for each in (name, known))
-    added = "".join(word for word in words if word not in known_words)
-    missing = "".join(word for word in known_words if word not in words)
-    return not added.isdigit() and SequenceMatcher(None, added, missing).ratio() > 0.65
+            log.info(text, queue, suggestion(queue, own))
 
 
 def _without_traceback(record: logging.LogRecord) -> bool:

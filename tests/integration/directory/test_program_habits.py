@@ -135,15 +135,6 @@ loop.close()
     assert run(product, main) == "finished\nstopped\n"
 
 
-def test_command_without_arguments_is_not_warned_of_its_schedules(product):
-    main = """
-seven.declare_schedule("yearly", Cron("0 0 1 1 *", "UTC"))
-app.running().start()
-print(len(list(current_sync_client().schedules())))
-"""
-    assert run(product, main) == "1\n"
-
-
 def test_worker_without_schedules_does_not_warn_of_a_late_one(product):
     main = """
 with app.running(schedules=False):

@@ -306,21 +306,6 @@ threading.Thread(target=done.wait, name="flusher").start()
     until(lambda: "thread 'flusher'" in program.output(), 45)
 
 
-def test_start_in_an_async_function_names_astart_only_for_async_tasks(product):
-    main = """
-async def set_up():
-    app.running().start().stop()
-    print("set up")
-
-asyncio.run(set_up())
-@app.task
-async def send() -> None: ...
-asyncio.run(set_up())
-"""
-    first, warning, last = run(product, main).splitlines()
-    assert (first, "astart()" in warning, last) == ("set up", True, "set up")
-
-
 def test_start_in_an_async_function_keeps_a_loop_of_its_own(product):
     main = """
 @app.task
@@ -337,13 +322,6 @@ async def main():
 asyncio.run(main())
 """
     assert run(product, main).endswith("False\n")
-
-
-def test_script_that_only_starts_its_schedules_is_warned_unlike_a_command(product):
-    main = "seven.declare_schedule('yearly', Cron('0 0 1 1 *', 'UTC'))\napp.running().start()"
-    assert "call app.run()" in run(product, main)
-    assert run(product, main, "list") == ""
-    assert product.python("-c", "import main") == ""
 
 
 def test_run_logs_tracebacks_on_request(product):
@@ -385,17 +363,14 @@ app.run()
     assert counts == [2, 2, 1], program.output()
 
 
-@pytest.mark.parametrize(
-    ("options", "warns"), [("--master", True), ("--master --lazy-apps", False), ("", False)]
-)
+@pytest.mark.parametrize("options", ["--master --lazy-apps", ""])
 @pytest.mark.skipif(sys.version_info >= (3, 15), reason="pyuwsgi is installed up to Python 3.14")
-def test_uwsgi_that_forks_after_a_start_is_warned_of(product, options, warns):
+def test_worker_runs_in_uwsgi_that_does_not_fork_after_its_start(product, options):
     site = "app.running().start()\nprint('got', seven.enqueue().result())\napplication = id"
     product.write("wsgi.py", TASKS + site)
     arguments = f"--http-socket 127.0.0.1:{free_ports(1)[0]} --module wsgi {options}".split()
     server = product.start("-uc", "import pyuwsgi; pyuwsgi.run()", *arguments)
     until(lambda: "got 7" in server.output())
-    assert ("`lazy-apps`" in server.output()) == warns
 
 
 def test_lifespan_that_starts_before_the_tests_cluster_is_warned_of(product):

@@ -200,25 +200,6 @@ def test_ctrl_c_of_an_idle_program_is_quiet(product):
     assert run(product, main) == ""
 
 
-ENQUEUE = "[nap.enqueue() for _ in range(40)]"
-
-
-@pytest.mark.parametrize(
-    "main",
-    [
-        f"with app.running(concurrency=1): {ENQUEUE}",
-        "async def main():\n async with app.running(concurrency=1):\n"
-        "  await nap.aenqueue_many([()] * 40)\nasyncio.run(main())",
-        f"app.running(concurrency=1).start(); {ENQUEUE}",
-        f"{ENQUEUE}\nwith app.running(concurrency=1): pass",
-    ],
-    ids=["with", "async with", "start", "before the block"],
-)
-def test_script_that_leaves_due_jobs_is_warned(product, main):
-    product.write("script.py", f"{TASKS}\n{main}")
-    assert product.python("script.py").count("call app.run(until_empty=True)") == 1
-
-
 @pytest.mark.parametrize("threaded", [True, False])
 def test_web_server_stops_quietly_without_its_backlog(product, threaded):
     (port,) = free_ports(1)
@@ -240,29 +221,6 @@ with app.running(concurrency=1):
     assert run(product, main) == ""
     with SyncClient(product.url) as client:
         assert client.queue_slots("default").usable_slots > 500
-
-
-POOLS = {
-    "Pool": "multiprocessing.get_context('spawn').Pool(1)",
-    "fork server": "multiprocessing.get_context('forkserver').Pool(1)",
-}
-
-
-@pytest.mark.parametrize("is_guarded", [False, True])
-@pytest.mark.parametrize("pool", POOLS)
-def test_pool_that_imports_a_start_is_warned_of(product, pool, is_guarded):
-    script = f"""
-import multiprocessing
-from tasks import *
-if __name__ == "__main__" or not {is_guarded}:
-    app.running().start()
-if __name__ == "__main__":
-    with {POOLS[pool]} as pool:
-        list(pool.map(abs, [1]))
-"""
-    product.write("script.py", script)
-    output = product.python("script.py")
-    assert output == "" if is_guarded else 'under `if __name__ == "__main__":`' in output
 
 
 @pytest.mark.parametrize(
@@ -317,38 +275,6 @@ CELL = """
 def version() -> int:
     return %d
 """
-
-
-def test_cell_that_defines_a_task_again_without_a_start_is_warned_of(product):
-    main = f"""
-exec({CELL % 1!r})
-app.running().start()
-exec({CELL % 2!r})
-version.enqueue().result()
-sys.stdin.read()
-"""
-    program = start(product, main)
-    until(lambda: "still runs its old code" in program.output())
-
-
-def test_each_cell_that_enqueues_after_a_new_definition_is_warned(product):
-    main = f"""
-import logging
-logging.basicConfig(stream=sys.stdout, format="%(threadName)s: %(message).36s")
-exec({CELL % 1!r})
-app.running().start()
-for _ in range(2):
-    exec({CELL % 2!r})
-    print("defined")
-    print(version.enqueue().result(), version.enqueue().result())
-exec({CELL % 3!r})
-version.enqueue()
-app.running().start()
-print(version.enqueue().result())
-time.sleep(1.5)
-"""
-    warned = "defined\nMainThread: task 'shop.version' has been defined\n1 1\n"
-    assert run(product, main) == 2 * warned + "3\n"
 
 
 def test_replaced_worker_finishes_its_job_without_delaying_the_new_one(product):

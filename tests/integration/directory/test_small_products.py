@@ -240,12 +240,3 @@ def test_sigterm_stops_both_a_worker_and_its_host(product, host):
     program.send_signal(signal.SIGTERM)
     program.wait(30)
     assert [x for x in program.output().split("\n") if x.isalpha()] == ["finished", "stopped"]
-
-
-def test_hook_that_imports_the_starting_module_is_told_why_it_waits(product):
-    hook = "@on_startup\ndef warm_up(): from tasks import slow\n"
-    product.write("tasks.py", f"{TASKS}{hook}app.running().start()")
-    soon = "from timeball.client.worker.hosting import slow_start; slow_start.NOTICE_S = 0.2"
-    program = product.start("-c", f"{soon}; import tasks")
-    until(lambda: "'warm_up', at" in program.output())
-    assert "in a module that no hook imports" in program.output()

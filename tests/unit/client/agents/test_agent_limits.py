@@ -1,7 +1,5 @@
 """Each framework's agent takes from named limits for its model calls, and holds them on a 429."""
 
-import asyncio
-import threading
 from datetime import timedelta
 
 import agents
@@ -117,20 +115,3 @@ def test_an_agent_inside_a_checkpoint_warns_that_it_cannot_wait(jobs, model, cli
 
     assert jobs.start(ask) == "succeeded"
     assert "limits are ignored" in jobs.execution().warnings[0]
-
-
-@pytest.mark.parametrize("framework", FRAMEWORKS[:3])
-def test_parallel_calls_that_share_a_place_give_a_warning(jobs, model, client, framework):
-    client.set_limit("gpu", max_concurrency=1)
-    both = threading.Barrier(2, timeout=30)
-    model.script += [Say()] * 2 + [lambda _: Say(str(both.wait()))] * 2
-    ask = framework(model.url, limits=[Limit("gpu")])
-
-    async def twice_in_turn_and_at_once():
-        await ask()
-        await ask()
-        assert not current_execution().warnings
-        await asyncio.gather(ask(), ask())
-
-    assert jobs.start(twice_in_turn_and_at_once) == "succeeded", jobs.cluster.errors
-    assert "share its one place" in str(jobs.execution().warnings)

@@ -1,18 +1,12 @@
-"""A task that tries a checkpoint again with other values keeps its key, or gets a warning."""
+"""A task that tries a checkpoint again with other values keeps the key of `key_for`."""
 
 from contextlib import suppress
-from functools import partial
 
 import pytest
 
 from support.tasks.replays import HOUR, started
 from timeball.client import current_execution
 
-RETRIES = {
-    "lambda": lambda charge, attempt: ("charge", lambda: charge(7, timeout=10 * attempt), {}),
-    "partial": lambda charge, attempt: ("charge", partial(charge, 7, 10 * attempt), {}),
-    "keyword": lambda charge, attempt: ("charge", charge, 7, {"timeout": 10 * attempt}),
-}
 ITEMS = {
     "argument": lambda charge, item: ("charge", charge, item, {}),
     "keyword": lambda charge, item: ("charge", charge, {"order": item}),
@@ -44,20 +38,15 @@ async def charges(form, key_of=lambda run: run.checkpoint_key, pauses=False):
 
 
 @pytest.mark.parametrize("pauses", [False, True])
-@pytest.mark.parametrize("form", RETRIES)
-async def test_a_retry_that_gets_a_new_key_is_warned_of(form, pauses):
-    count, [warning] = await charges(RETRIES[form], pauses=pauses)
-    assert count == 2
-    assert "run.key_for('charge')" in warning
-
-
-@pytest.mark.parametrize("pauses", [False, True])
 async def test_a_retry_with_an_explicit_key_charges_once(pauses):
-    assert await charges(RETRIES["lambda"], lambda run: run.key_for("charge"), pauses) == (1, ())
+    def retry(charge, attempt):
+        return "charge", lambda: charge(7, timeout=10 * attempt), {}
+
+    assert await charges(retry, lambda run: run.key_for("charge"), pauses) == (1, ())
 
 
 @pytest.mark.parametrize("form", ITEMS)
-async def test_the_next_item_gets_its_own_key_without_a_warning(form):
+async def test_the_next_item_gets_its_own_key(form):
     assert await charges(ITEMS[form]) == (2, ())
 
 

@@ -267,29 +267,7 @@ async def test_a_branch_that_lags_in_the_replay_does_not_hide_the_patch_of_anoth
         assert not (await code.client.execution(job.execution_id)).warnings
 
 
-@pytest.mark.parametrize("has_passed", [False, True])
-async def test_an_answer_that_rests_on_other_branches_causes_a_warning(code, has_passed):
-    async def failing():
-        await asyncio.sleep(2)
-        await code.do("other")
-        if code.version == 1:
-            raise OSError("try again")
-
-    async def posting():
-        await asyncio.sleep(10 if code.version == 1 and not has_passed else 1)
-        await code.post()
-
-    async def article():
-        await asyncio.gather(posting(), failing())
-
-    async with running(code, article) as job:
-        await code.deploy(2)
-        await job.result()
-        warnings = " ".join((await code.client.execution(job.execution_id)).warnings)
-        assert ("only other branches" in warnings) is not has_passed
-
-
-async def test_a_doubtful_answer_is_warned_of_although_its_run_fails_first(code):
+async def test_an_answer_stays_although_its_run_fails_and_its_reason_is_passed_over(code):
     answers = []
 
     async def article():
@@ -309,7 +287,7 @@ async def test_a_doubtful_answer_is_warned_of_although_its_run_fails_first(code)
         await job.result(wait_ms=600_000)
         warnings = (await cluster.client().execution(job.id)).warnings
     assert answers == [False, False]
-    assert any("was False because" in each for each in warnings)
+    assert any("passed over the stored checkpoint" in each for each in warnings)
 
 
 async def test_a_patch_after_the_last_call_of_an_expired_block_keeps_its_answer():

@@ -2,15 +2,13 @@
 
 import asyncio
 import threading
-import time
-from concurrent import futures
 
 import pytest
 
 from support.tasks import threaded
 from support.tasks.replays import started
 from timeball.client import current_execution, task
-from timeball.client.durable.observed import introspection, threads
+from timeball.client.durable.observed import threads
 from timeball.client.durable.replay.idleness import Idleness
 
 
@@ -102,26 +100,3 @@ async def test_a_call_goes_on_as_soon_as_another_thread_has_reported_the_run_idl
     async with started(body) as execution:
         await execution.cluster.advance(seconds=1)
         assert took_s == [0]
-
-
-@pytest.mark.parametrize("how", ["as_completed", "FIRST_COMPLETED", "ALL_COMPLETED"])
-async def test_a_race_of_calls_in_threads_gets_a_warning(how):
-    @task
-    def plain() -> None:
-        run, handler = current_execution(), threading.current_thread()
-
-        def work() -> None:
-            while not introspection.waits_for_threads(handler):
-                time.sleep(0.01)
-
-        with futures.ThreadPoolExecutor(2) as pool:
-            calls = [pool.submit(run.sync.checkpoint, name, work) for name in "ab"]
-            if how == "as_completed":
-                list(futures.as_completed(calls))
-            else:
-                futures.wait(calls, return_when=how)
-
-    async with started(plain) as execution:
-        await execution.result()
-        warnings = " ".join((await execution.view()).warnings)
-        assert ("race" in warnings) == (how != "ALL_COMPLETED")

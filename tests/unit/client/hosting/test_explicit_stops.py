@@ -78,34 +78,6 @@ async def test_stop_reaches_a_worker_that_is_still_starting(timeball_cluster):
             await job.result(wait_ms=5_000)
 
 
-async def test_stop_of_an_unstarted_worker_names_app_stop_beside_a_running_one(
-    timeball_cluster, caplog
-):
-    app = app_with("a")
-    app.running().stop()
-    async with app.running() as running:
-        assert caplog.messages == []
-        app.running().stop()
-        await app.running().astop()
-        assert await worker_count(timeball_cluster) == 1
-    async with app.running():
-        await running.astop()
-    assert ["call app.stop()" in line for line in caplog.messages] == [True, True]
-
-
-def test_start_of_an_app_is_explained_unless_another_base_class_has_it():
-    class Service:
-        def start(self):
-            return "started"
-
-    class Shop(App, Service): ...
-
-    assert not hasattr(App("shop"), "start")
-    with pytest.raises(AttributeError, match=r"app\.running\(\)\.start\(\)"):
-        App("shop").start()
-    assert Shop("shop").start() == "started"
-
-
 def test_subclass_of_app_may_have_its_own_worker_attribute(timeball_sync_cluster):
     class Shop(App):
         def __init__(self, name):

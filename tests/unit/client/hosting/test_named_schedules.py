@@ -129,14 +129,6 @@ async def test_task_does_not_replace_or_delete_the_schedule_of_another(cluster):
     assert (await cluster.api.job(created.job_id)).task == "summary"
 
 
-async def test_put_job_warns_of_task_options_that_it_does_not_apply(cluster, caplog):
-    digest = define(task(queue="mail", retry=Retry(max_attempts=1)), [])
-    await digest.aput_schedule("kept", HOURLY)
-    assert not caplog.text
-    await cluster.api.put_job("lost", schedule=HOURLY, queue="mail", payload=digest.envelope())
-    assert "does not apply these options of task 'digest': retry;" in caplog.text
-
-
 @pytest.mark.parametrize(
     ("schedule", "runs"), [(MINUTELY, 1), (Cron("* * * * *", overlap="allow"), 5)]
 )

@@ -67,23 +67,12 @@ async def test_stuck_task_is_logged_with_its_stack(caplog):
     assert "await may_end.wait()" in stuck
 
 
-@pytest.mark.parametrize(
-    ("known", "misspelt", "chosen"),
-    [
-        ("mail", "mial mails Mail email", "mail mail-eu mail2 host-7 urgent"),
-        ("mail-eu", "mial-eu mail_eu maileu", "mail-us"),
-        ("host-1", "hots-1", "host-17"),
-    ],
-)
-def test_only_a_misspelt_queue_gets_a_warning(caplog, known, misspelt, chosen):
+def test_queue_that_no_task_names_is_logged_with_a_similar_one(caplog):
+    caplog.set_level(logging.INFO)
     app = App("shop")
 
-    @app.task(queue=known)
+    @app.task(queue="mail")
     def send() -> None: ...
 
-    for queue in (*misspelt.split(), *chosen.split()):
-        caplog.clear()
-        console.log_banner([], discover([app]).tasks_of([queue]), {queue: 1})
-        warnings = [x.getMessage() for x in caplog.records if x.levelno == logging.WARNING]
-        named = [f"did you mean {known!r}?" in each for each in warnings]
-        assert named == [True] * (queue in misspelt.split()), queue
+    console.log_banner([], discover([app]).tasks_of(["mial"]), {"mial": 1})
+    assert "did you mean 'mail'?" in caplog.text

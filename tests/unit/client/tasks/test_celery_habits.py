@@ -53,7 +53,7 @@ def test_wrong_option_of_one_job_names_the_right_form(option, message):
         send.with_options(**{option: 5})
 
 
-@pytest.mark.parametrize("option", ["delay_ms", "delay", "run_at", "interval_ms"])
+@pytest.mark.parametrize("option", ["delay", "run_at"])
 def test_a_time_as_an_option_of_create_names_the_schedule(timeball_recording, option):
     with pytest.raises(TypeError, match="schedule="):
         timeball_recording.client().create(**{option: 5})

@@ -1,13 +1,11 @@
-"""What an editor shows of the everyday API: the order of options, their help, and no internals."""
+"""What an editor shows of the everyday API: the order of options, and their help."""
 
-import ast
 import inspect
-import textwrap
 from typing import get_overloads
 
 import pytest
 
-from timeball.client import App, ExecutionContext, SyncTaskJob, Task, task
+from timeball.client import App, Task, task
 from timeball.client.tasks import options
 
 
@@ -33,32 +31,6 @@ def test_common_options_come_first_with_help_and_the_rest_type_check(
     assert [name for name in named if f" {name}: " not in described.__doc__] == []
     typed = {*named, *getattr(options, others).__annotations__}
     assert getattr(options, accepted).__annotations__.keys() <= typed
-
-
-def completed(cls):
-    """Return the names that an editor finds in the source of a class and its bases."""
-    [node] = ast.parse(textwrap.dedent(inspect.getsource(cls))).body
-    if "internal" in map(ast.unparse, node.decorator_list):
-        return set()
-    names = {getattr(x, "name", None) or ast.unparse(getattr(x, "target", x)) for x in node.body}
-    for each in ast.walk(node):
-        if isinstance(each, ast.Attribute) and isinstance(each.ctx, ast.Store):
-            names.add(ast.unparse(each).removeprefix("self."))
-    own = [base for base in cls.__bases__ if base.__module__.startswith("timeball.")]
-    return names.union(*map(completed, own))
-
-
-@pytest.mark.parametrize(
-    ("cls", "shown", "hidden"),
-    [
-        (ExecutionContext, "progress", "masker durable start_durable notes warnings follow_ups"),
-        (App, "task", "module create_middleware"),
-        (Task, "enqueue", "fit handling declared_options declared_schedules arguments"),
-        (SyncTaskJob, "result", "of"),
-    ],
-)
-def test_internals_are_not_completed(cls, shown, hidden):
-    assert completed(cls) & {shown, *hidden.split()} == {shown}
 
 
 @pytest.mark.parametrize("name", ["queue", "priority", "tags", "concurrency_key"])

@@ -49,39 +49,10 @@ def test_direct_call_of_a_batch_task_with_options_warns():
         assert echo.with_options(delay=HOUR)([1]) == echo([1])
 
 
-@pytest.mark.parametrize(
-    "source", [send, Workflow(send.step(), name="w")], ids=["task", "workflow"]
-)
-def test_status_points_to_state(source, timeball_immediate):
-    job = source.enqueue()
-    for handle in (job, source.job(job.id)):
-        assert "created" in repr(handle)
-        with warns_once(r"state\(\)"):
-            assert handle.status == "created"
-    with warns_once(r"state\(\)"):
-        assert job.state != "SUCCESS"
-    assert job.state() == "succeeded"
-
-
-def test_status_also_warns_when_traces_are_propagated(timeball_immediate, monkeypatch):
-    job = send.enqueue()
-    monkeypatch.setattr("timeball.client.hooks.enqueue.PROPAGATORS", [dict])
-    with warns_once(r"state\(\)"):
-        assert job.status == "created"
-
-
 async def test_handles_can_still_be_mocked():
     blocking, awaited = (mock.create_autospec(x, instance=True) for x in (SyncTaskJob, TaskJob))
     blocking.state.return_value = awaited.state.return_value = "dead"
     assert blocking.state() == await awaited.state() == "dead"
-
-
-def test_status_that_can_differ_warns_only_if_it_is_polled(timeball_recording):
-    once = send.with_options(idempotency_key="k")
-    jobs = [once.enqueue(), once.enqueue(), *send.enqueue_many([()])]
-    assert [job.status for job in jobs] == ["created", "duplicate", "created"]
-    with warns_once(r"state\(\)"):
-        assert {jobs[0].status for _ in range(20)} == {"created"}
 
 
 @pytest.mark.filterwarnings("error")
