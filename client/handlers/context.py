@@ -625,7 +625,10 @@ class ExecutionContext(DurableMethods, _WorkerSide):
 
     @property
     def idempotency_key(self) -> str:
-        """A key for deduplicating side effects; the same on every attempt of this execution."""
+        """A key for deduplicating side effects; the same on every attempt of this execution.
+
+        Unlike `execution_id`, it differs between clusters. It has at most 41 characters.
+        """
         return self.delivery.idempotency_key
 
     def raise_if_lost(self) -> None:

@@ -64,7 +64,7 @@ _JOB_HOLES: Final = "id payload created_ms partition_key"
 _EXECUTION_HOLES: Final = "job nominal_ms due_ms sequence token finished_ms result"
 _ATTEMPT_HOLES: Final = "token claimed_ms started_ms finished_ms"
 
-Shape = tuple[str, str, Options, RetryPolicy, int, int, int, int, int, int, int, bool]
+Shape = tuple[str, str, Options, RetryPolicy, int, int, int, int, int, int, int, int, bool]
 
 
 class Template:
@@ -154,6 +154,7 @@ class Templates:
             job.version,
             job.delay_ms if job.recurrence is None else _RECURRING,
             execution.attempts_used,
+            execution.identity,
             attempt.lease_ms,
             attempt.number,
             attempt.reserved,

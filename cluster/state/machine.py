@@ -68,6 +68,7 @@ from timeball.cluster.state.features import (
     declarations,
     ended_schedules,
     erasures,
+    identities,
     named_limits,
     notifications,
     outbox,
@@ -117,6 +118,7 @@ FEATURES: Final[Sequence[Feature]] = (
     ended_schedules.FEATURE,
     app_versions.FEATURE,
     erasures.FEATURE,
+    identities.FEATURE,
     named_limits.FEATURE,
     notifications.FEATURE,
     outbox.FEATURE,
@@ -210,6 +212,7 @@ def _lead(store: Store, operation: operations.Lead) -> str | None:
     # A large dead letter returns from the archive in parts. The request that has staged these has
     # ended with its leader's term, so nothing would ever use them.
     store.staged_letter = ()
+    identities.adopt(store, operation.identity)
     settings = operation.settings
     for name in ClusterSettings.__struct_fields__:
         if not 0 <= getattr(settings, name) <= bounds.MAX_SETTING:
@@ -226,6 +229,7 @@ def _raise_level(store: Store, operation: operations.RaiseLevel) -> bool:
         return False
     store.level = operation.level
     store.limits.adopt_level(store.level)
+    identities.adopt(store, operation.identity)
     if operation.current < feature_levels.RATE_WINDOWS <= operation.level:
         queues.drop_default_bursts(store)
     if operation.current < feature_levels.WAIT_RULES <= operation.level:

@@ -140,6 +140,7 @@ class StateReader:
         """Each queue's counts, by name."""
         self.configured: Mapping[str, ConfiguredQueue] = store.configured
         """The queues whose settings are not the default, by name; with or without jobs."""
+        self.identities = store.identities
         self.audit = store.audit
         """The audit log."""
         self.limits = store.limits

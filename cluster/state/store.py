@@ -28,6 +28,7 @@ from timeball.cluster.state.indexes.ended_schedules import EndedSchedules
 from timeball.cluster.state.indexes.erasures import Erasures
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys
+from timeball.cluster.state.indexes.identities import Identities
 from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.indexes.key_costs import KeyCosts
 from timeball.cluster.state.indexes.listings import RecurringJobs, SortedNames
@@ -145,6 +146,7 @@ class Store:
         self.applied_index = 0
         self.log_time_ms = 0
         self.counters = Counters()
+        self.identities = Identities()
         self.jobs = JobMap()
         self.keys = IdempotencyKeys()
         self.requests: DedupCache[RememberedRequest] = DedupCache()
@@ -463,6 +465,11 @@ class Store:
         """Allocate a job id."""
         self._next_job += 1
         return self._next_job - 1
+
+    @property
+    def next_job_id(self) -> int:
+        """The lowest id that a later job can get."""
+        return self._next_job
 
     @property
     def job_ids_left(self) -> int:

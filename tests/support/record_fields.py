@@ -55,6 +55,7 @@ from timeball.cluster.state.schema.operations import (
     ExpectReply,
     HoldLimit,
     InstructWorker,
+    Lead,
     LetThrough,
     PutJob,
     RaiseBarrier,
@@ -66,6 +67,9 @@ from timeball.cluster.state.schema.operations import (
     SetClusterPaused,
     SetPaused,
     StageLetter,
+    Succeed,
+    Success,
+    TriggerJob,
     UpdateJob,
     UseStores,
     WriteCheckpoints,
@@ -246,7 +250,20 @@ def sample_states():
     busy.apply(SetClusterPaused(True))
     busy.apply(Audited("app", "signIn", note=AuditNote(note.retention)))
     others = [durable_state(), limited_state(), requests_state(), copies_state(), erased_state()]
-    return [*machines, driver.machine, busy.machine, *others]
+    return [*machines, driver.machine, busy.machine, *others, restored_state()]
+
+
+def restored_state():
+    """A schedule from before the cluster's latest identity, with a later run that has ended."""
+    driver = Driver()
+    driver.apply(Lead("a", driver.machine.settings, "lost"))
+    hourly = NewJob("q", b"\xc0", driver.now_ms + 1, timetable=Timetable((Every(3_600_000, 0),)))
+    job = driver.apply(PutJob("hourly", hourly)).job
+    driver.apply(Lead("a", driver.machine.settings, "restored"))
+    run = job, driver.apply(TriggerJob(job)).nominal_ms
+    (token,) = driver.apply(Claim("w", "", 1_000, [run]))
+    driver.apply(Succeed([Success(*run, token, b"\xc0")]))
+    return driver.machine
 
 
 def erased_state():

@@ -32,6 +32,7 @@ from timeball.cluster.api.views.parents import StepContexts
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.http.messages import Format
 from timeball.cluster.state.indexes.deadlines import deadline_of
+from timeball.cluster.state.indexes.identities import Identities
 from timeball.cluster.state.model.batches import batch_size
 from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.previous_success import previous_success_of
@@ -171,6 +172,7 @@ def deliveries(
     leases: list[Lease],
     form: Format,
     steps_by_job: dict[int, tuple[Subgraph, int]],
+    identities: Identities,
     now_ms: Callable[[], int],
     caller: Caller | None = None,
     loads_values: bool = False,
@@ -192,15 +194,14 @@ def deliveries(
             policy = retry_of(execution)
             max_attempts = policy.max_attempts
         job_id = str(execution.job.id)
-        identity = job_id + id_ending
+        execution_id = job_id + id_ending
         options = execution.job.options
         step = steps_by_job.get(execution.job.id) if steps_by_job else None
         table = execution.table
         batch = None if options is NO_OPTIONS else _shared_batch(execution)
-        # By position, because keywords cost time in a struct that is built for every job. The
-        # execution's id appears twice: it is also the idempotency key that all attempts share.
+        # By position, because keywords cost time in a struct that is built for every job.
         delivery = _Delivery(
-            identity,
+            execution_id,
             job_id,
             execution.job.queue,
             lease.token,
@@ -210,7 +211,7 @@ def deliveries(
             execution.due_ms,
             lease.lease_ms,
             timeout_of(execution),
-            identity,
+            identities.key_of(execution, execution_id),
             render_value(payload_of(execution), form),
             "" if options is NO_OPTIONS else options.task,
             None if contexts is None or step is None else contexts.render(step[0], step[1]),

@@ -45,6 +45,11 @@ def cluster_id(cluster: str, members: Iterable[str]) -> str:
     return hashed.hexdigest()[:32]
 
 
+def identity_of(founding: str) -> str:
+    """Return the form of a `founding_id` that leaves the cluster, in keys and names of objects."""
+    return hashlib.sha256(founding.encode()).hexdigest()[:16]
+
+
 def founding_id(founders: Mapping[str, int]) -> str:
     """Identify a cluster by its origin, if it was restored, and by the disks that founded it.
 

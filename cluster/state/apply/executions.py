@@ -76,6 +76,7 @@ def add_execution(
         job.executions = execution
     else:
         assert isinstance(job.executions, Runs)
+        execution.identity = store.identities.number_for_run(job.id, nominal_ms)
         if in_order:
             job.executions.insert(execution)
         else:

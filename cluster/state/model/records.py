@@ -199,7 +199,10 @@ ExecutionRecord: Any = layout(
     ("result", "bytes"),
     ("attempts", "list[AttemptRecord] | None"),
     ("table", "TableRecord | None", None),  # feature level 7
+    ("identity", "int", 0),  # feature level 23
 )
+OF_ITS_JOB: Final = 0
+"""The `identity` of every execution but the later runs of an older schedule."""
 
 
 @mypyc_attr(acyclic=True)
@@ -243,6 +246,8 @@ class Execution:
         That holds for most executions, and for a durable task until it stores something. A table
         does not imply a durable task: pausing any execution creates one.
         """
+        self.identity = OF_ITS_JOB
+        """The number of the cluster's identity in its key; see `indexes.identities`."""
         self.size = 0
         """The bytes that it is charged for (see `sizes.execution_bytes`)."""
 
@@ -263,6 +268,8 @@ class Execution:
             None if self.tries is None else [one.stored() for one in self.attempts],
         )
         table = self.table
+        if self.identity != OF_ITS_JOB:
+            return (*fields, None if table is None else table.stored_fields(), self.identity)
         return fields if table is None else (*fields, table.stored_fields())
 
     @staticmethod
@@ -274,6 +281,7 @@ class Execution:
         execution.finished_ms = record.finished_ms
         execution.reason = record.reason
         execution.result = record.result
+        execution.identity = record.identity
         if record.attempts:
             attempts = [Attempt.from_record(one) for one in record.attempts]
             execution.tries = attempts[0] if len(attempts) == 1 else tuple(attempts)

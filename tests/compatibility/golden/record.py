@@ -268,7 +268,7 @@ class Recorder:
             ]
             operations = [one for one in operations if one.required_level() <= self.machine.level]
             if len(self.entries) == UPGRADE_AT:
-                operations.append(RaiseLevel(SERVED_LEVEL, SUPPORTED_LEVEL))
+                operations.append(RaiseLevel(SERVED_LEVEL, SUPPORTED_LEVEL, "a"))
             if len(self.entries) in REWINDS_AT:
                 self.now_ms -= self.rng.choice([4_000, 15_000])
                 operations = [RewindLogTime(self.now_ms)]
@@ -1029,7 +1029,8 @@ class Recorder:
                         7, FIRST_LEVEL
                     )  # does nothing: the state is not at that level
                 if rng.random() < 0.2:
-                    return Lead(rng.choice("abc"), SETTINGS)
+                    leader = rng.choice("abc")
+                    return Lead(leader, SETTINGS, identity=leader)  # as after a restore
                 if rng.random() < 0.2:
                     instruction = rng.choice(["", *INSTRUCTIONS])
                     return InstructWorker(f"w{rng.randrange(3)}", instruction)

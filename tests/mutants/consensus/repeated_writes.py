@@ -10,8 +10,33 @@ KEYS = "cluster/state/indexes/idempotency_keys.py"
 MACHINE = "cluster/state/machine.py"
 BATCH = "client/api/batching.py::_Batch"
 FORWARD = "cluster/api/pipeline/forwarder.py"
+IDENTITIES = "cluster/state/indexes/identities.py::Identities"
 
 RULES = (
+    Mutant(
+        "restore-keeps-the-identity",
+        "New executions of two restores have different idempotency keys.",
+        f"{MACHINE}::_lead",
+        "identities.adopt(store, operation.identity)",
+        "pass",
+        ["test_two_restores_of_one_backup_share_ids_but_no_new_key"],
+    ),
+    Mutant(
+        "key-follows-the-latest-identity",
+        "An execution keeps the idempotency key that it was created with.",
+        f"{IDENTITIES}.key_of",
+        "execution.job.id < self._first_jobs[number]",
+        "False",
+        ["test_executions_from_before_the_upgrade_keep_their_id_as_their_key"],
+    ),
+    Mutant(
+        "missed-time-gets-a-new-key",
+        "A restored cluster gives a schedule's missed time the key that the lost cluster used.",
+        f"{IDENTITIES}.number_for_run",
+        "self.all[number - 1].since_ms <= nominal_ms",
+        "True",
+        ["test_restored_cluster_gives_a_missed_time_the_key_that_the_lost_cluster_used"],
+    ),
     Mutant(
         "receipts-are-not-consulted",
         "An operation whose request id has a receipt is not applied.",

@@ -53,7 +53,7 @@ async def get_delivery(call: ApiCall) -> messages.Delivery:
     if (place := state.workflows.steps_by_job.get(job.id)) is not None:
         # A dry replay loads values from the object store itself, so it gets the references.
         step = StepContexts(form, loads_values=True).render(*place)
-    identity = encode_execution_id(str(job.id), execution.nominal_ms)
+    execution_id = encode_execution_id(str(job.id), execution.nominal_ms)
     # The mark adds the arguments that the task declares as sensitive to those that the call lists.
     payload = marked_payload(state, execution)
     masked = prefers_masking(call.request)
@@ -61,7 +61,7 @@ async def get_delivery(call: ApiCall) -> messages.Delivery:
         # The audit entry must be committed before a secret leaves. A follower forwards the request.
         await record_reveal(call, job)
     delivery = messages.Delivery(
-        execution_id=identity,
+        execution_id=execution_id,
         job_id=str(job.id),
         queue=job.queue,
         token=0,
@@ -72,7 +72,7 @@ async def get_delivery(call: ApiCall) -> messages.Delivery:
         due_ms=execution.due_ms,
         lease_ms=0,
         timeout_ms=timeout_of(execution),
-        idempotency_key=identity,
+        idempotency_key=state.identities.key_of(execution, execution_id),
         payload=render_value(masked_call(payload) if masked else payload, form),
         task=job.options.task,
         step=step,

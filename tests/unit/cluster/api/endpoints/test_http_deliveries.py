@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from timeball.cluster.api.views.executions import deliveries
 from timeball.cluster.dispatch.leases.tracker import Lease
+from timeball.cluster.state.indexes.identities import Identities
 from timeball.cluster.state.model.records import Execution, Job, Runs
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.definitions import RetryPolicy
@@ -17,6 +18,6 @@ def test_each_delivery_in_a_response_has_its_own_nominal_time_and_max_attempts()
         leases.append(Lease(Execution(job, at_ms, at_ms, job_id), job_id, 1, 1_000, None, 0))
     actual = [
         (one.execution_id, one.nominal_ms, one.max_attempts)
-        for one in deliveries(leases, "json", {}, lambda: 0)
+        for one in deliveries(leases, "json", {}, Identities(), lambda: 0)
     ]
     assert actual == [("7-100", 100, 5), ("8-100", 100, 2), ("9-101", 101, 5)]
