@@ -157,7 +157,6 @@ TYPE_NAMES = {"T_co": "R", "Options": "dict[str, Any]", "JobsOf": "list"}
 INTERNAL = {
     f"{CLIENT}.errors": "PROBLEM_PREFIX INBOX_FULL STORE_CHANGED ACCESS_ERRORS from_problem",
     f"{CLIENT}.fencing.postgres": "Connection AsyncConnection Cursor",
-    f"{CLIENT}.middleware": "Given Made around_create_many chain",
     "App": "create_middleware include middleware module",
     "Backoff": "bound_ms draw_ms",
     "Client": "connection_settings direct_urls rng surroundings",

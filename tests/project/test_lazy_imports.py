@@ -11,13 +11,6 @@ WORKER = ["timeball.client.worker", "timeball.client.runners", "multiprocessing"
 SERVER = ["timeball.cluster", "aiohttp", "cryptography"]
 RARELY_NEEDED = ["configparser", "difflib", "importlib.metadata", "pickle", "pkgutil", "tempfile"]
 FRAMEWORKS = ["pydantic_ai", "agents", "openai", "langchain", "langchain_core", "langgraph"]
-OLD_NAMES = """
-import timeball.client as client
-from timeball.client.context import ExecutionContext
-assert ExecutionContext is client.ExecutionContext
-assert client.blocking.SyncClient is client.SyncClient
-assert client.messages.dead is client.messages.dead_letters
-"""
 
 
 @pytest.mark.slow
@@ -25,7 +18,7 @@ assert client.messages.dead is client.messages.dead_letters
     ("program", "forbidden"),
     [
         (
-            "from timeball.client import Client, SyncClient, Workflow, task" + OLD_NAMES,
+            "from timeball.client import Client, SyncClient, Workflow, task",
             [*WORKER, *SERVER, "timeball.client.handlers.process_pool", "click"],
         ),
         (

@@ -86,7 +86,10 @@ def replay_digests(log: LogReader) -> Iterator[str]:
 
 def error_names() -> list[str]:
     """Return the names under which checkpoints store the public exceptions and their subclasses."""
-    paths = sys.modules.get("timeball.client.compatibility.import_paths")  # since 0.17.0
+    # This script also runs on earlier releases. Those from 0.17 to 0.24 have the second module.
+    paths = sys.modules.get("timeball.client.runtime.stored_names") or sys.modules.get(
+        "timeball.client.compatibility.import_paths"
+    )
     module_of = paths.stored_module if paths else attrgetter("__module__")
     exported = (getattr(timeball.client, name) for name in timeball.client.__all__)
     errors = [each for each in exported if isinstance(each, type) and issubclass(each, Exception)]

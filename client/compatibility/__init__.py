@@ -1,1 +1,0 @@
-"""Keeps the programs and servers of earlier releases working with this client."""
