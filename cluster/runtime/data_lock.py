@@ -16,8 +16,11 @@ To get such a listing it deletes the other records, and a process whose record i
 
 A record's name says where its file lock and its socket can be seen. Either one shows whether the
 process lives, so only a record from another machine, boot or mount is unknown. Records are listed
-and never read, because shared folders cache a file's content and attributes, and because an empty
-file fits on a full disk. Different releases share these names and times, so they must not change.
+and never read, because shared folders cache a file's content and attributes. Different releases
+share these names and times, so they must not change.
+
+A full XFS creates not even an empty file. So the lock file holds spare space, which a process frees
+for a moment if its record does not fit.
 """
 
 from __future__ import annotations
@@ -45,6 +48,9 @@ VALID_S = 3.0
 """How long a listing permits writes."""
 ANSWER_S = 6.0
 """How long a newcomer waits for an answer. Beyond `VALID_S`, this lets a begun write end."""
+SPARE_BYTES = 512 * 1024
+"""XFS wants about 200 KiB to be free before it creates a file, and uses little of that."""
+_BLOCK_BYTES = 4096
 _POLL_S = 0.05
 _LOCK_FILE = "lock"
 _RECORD = re.compile(r"holder\.(\w*)\.(\w*)\.(\w+)\.(\d+)\.(.*)")
@@ -115,7 +121,7 @@ class DataLock:
             )
             self._remove_ended(self._list())  # first, in case the disk has no room for more files
             resources.callback(self._release)
-            self._open_locked(self._own.name, resources)
+            self._create_record(lock, resources)
             self._take_over(waiting)
             answering = threading.Thread(target=self._answer, name="data-lock", daemon=True)
             answering.start()
@@ -148,6 +154,20 @@ class DataLock:
         with suppress(OSError):
             files.pwrite(descriptor, b"\n", 0)
         return descriptor
+
+    def _create_record(self, lock: int, resources: ExitStack) -> None:
+        try:
+            self._open_locked(self._own.name, resources)
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            files.truncate(lock, 1)
+            self._open_locked(self._own.name, resources)
+        finally:
+            # One block at a time, because a full XFS refuses the whole of a larger write.
+            with suppress(OSError):
+                for offset in range(os.fstat(lock).st_size, SPARE_BYTES, _BLOCK_BYTES):
+                    files.pwrite(lock, bytes(_BLOCK_BYTES), offset)
 
     def _release(self) -> None:
         with suppress(OSError):  # the next process finds that this one has ended

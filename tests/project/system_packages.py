@@ -23,6 +23,7 @@ PACKAGES = {
     "ip": ["iproute2"],
     "curl": ["curl"],
     "jq": ["jq"],
+    "mkfs.xfs": ["xfsprogs"],
     "openssl": ["openssl"],
     "spin": ["spin", "gcc", "libc6-dev"],  # it writes its verifiers in C
     "valgrind": ["valgrind"],

@@ -162,6 +162,24 @@ def test_data_is_locked_on_a_full_disk(tmp_path, monkeypatch):
         assert len(records(tmp_path)) == 1
 
 
+def test_record_takes_the_spare_space_of_a_disk_that_creates_no_file(tmp_path, monkeypatch):
+    """As XFS does; `test_full_xfs.py` has a real one."""
+    DataLock(tmp_path).close()
+    lock = tmp_path / "lock"
+    size = lock.stat().st_size
+    open_descriptor = data_lock.files.open_descriptor
+
+    def open_on_a_full_disk(path, *arguments):
+        if not os.path.exists(path) and size - lock.stat().st_size < 300 * 1024:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return open_descriptor(path, *arguments)
+
+    monkeypatch.setattr(data_lock.files, "open_descriptor", open_on_a_full_disk)
+    for _ in range(2):
+        with closing(DataLock(tmp_path)):
+            assert len(records(tmp_path)) == 1
+
+
 class Interleaving:
     """Runs one thread at a time. A thread can stand still for any time at each of its steps."""
 
