@@ -96,6 +96,10 @@ class Application:
         """Return the response to a complete request, not yet begun."""
         raise NotImplementedError
 
+    def is_vital(self, request: Request) -> bool:
+        """Return whether a request is served even on a connection above the server's limits."""
+        raise NotImplementedError
+
     def reject(self, request: Request, error: HttpError) -> Response:
         """Render an error of the server. The request may be incomplete."""
         raise NotImplementedError

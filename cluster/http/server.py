@@ -40,8 +40,8 @@ with a single one a burst of connections would overflow the backlog of a busy no
 CONNECTION_BYTES = 16 * 1024
 TLS_CONNECTION_BYTES = 32 * 1024
 """What a connection takes apart from the buffer pools, with a request in flight."""
-MAX_REJECTED = 100
-"""Connections above the limit that wait for their 503. Further ones are closed at once."""
+MAX_EXCESS = 100
+"""Connections above a limit, each for one request. A further one takes the place of the oldest."""
 CLOSE_GRACE_S = 0.1
 """How long closing connections may take to flush their write buffers."""
 
@@ -82,6 +82,10 @@ class HttpServer(ConnectionOwner):
         self._listeners: list[asyncio.Server] = []
         self._connections: dict[Connection, None] = {}
         """In order of arrival, so that iterating over them is deterministic."""
+        self._excess: dict[Connection, None] = {}
+        """Those above a limit, oldest first, until they are closed to make room."""
+        self._admitted = 0
+        """The number of the others. `_by_peer` counts the same ones."""
         each = CONNECTION_BYTES if tls is None else TLS_CONNECTION_BYTES
         self.max_connections = connection_bytes // each
         self._files = FilePlan.of(sys.maxsize)
@@ -102,7 +106,7 @@ class HttpServer(ConnectionOwner):
 
     @property
     def open_connections(self) -> int:
-        """The number of connections, including those that are being rejected."""
+        """The number of connections, including those above a limit."""
         return len(self._connections)
 
     def bind(self, bound: socket.socket | None = None) -> None:
@@ -173,22 +177,35 @@ class HttpServer(ConnectionOwner):
         return RequestParser(self._rules, self._heads)
 
     def admit(self, connection: Connection) -> str:
-        """Register a connection. Returns why it must be rejected, or "" if it is accepted."""
+        """Register a connection. Returns the limit that it exceeds, or "" if there is none."""
         self._connections[connection] = None
-        self._by_peer[connection.peer] += 1
-        # A rejected connection is counted too, because it holds a descriptor until it closes.
-        limit = min(self.max_connections, MAX_CONNECTIONS)
         descriptor = connection.descriptor()
+        refusal = self._exceeded_limit(connection.peer, descriptor)
+        if not refusal:
+            self._admitted += 1
+            self._by_peer[connection.peer] += 1
+            return ""
         # A new file gets the lowest free descriptor. So a high one shows that few are left, and
         # those are for the journal and the peers.
-        if len(self._connections) > limit + MAX_REJECTED or descriptor >= self._files.reserved_from:
+        if descriptor >= self._files.reserved_from:
             asyncio.get_running_loop().call_soon(connection.abort)
-        if len(self._connections) > limit:
+            return refusal
+        self._excess[connection] = None
+        # The newest may be a probe, which silent or slow clients must not keep out.
+        if len(self._excess) > MAX_EXCESS:
+            oldest = next(iter(self._excess))
+            del self._excess[oldest]
+            oldest.abort()
+        return refusal
+
+    def _exceeded_limit(self, peer: str, descriptor: int) -> str:
+        limit = min(self.max_connections, MAX_CONNECTIONS)
+        if self._admitted >= limit:
             return f"too many connections: this node accepts at most {limit}"
         if descriptor >= self._files.refused_from:
             return "too many connections: this node is near its limit of open files"
-        if self._by_peer[connection.peer] > self._max_per_peer:
-            return f"too many connections from {connection.peer}"
+        if self._by_peer[peer] >= self._max_per_peer:
+            return f"too many connections from {peer}"
         return ""
 
     def notify_progress(self) -> None:
@@ -202,9 +219,13 @@ class HttpServer(ConnectionOwner):
         if connection in self._connections:
             del self._connections[connection]
             self.requests.release(connection)
-            self._by_peer[connection.peer] -= 1
-            if not self._by_peer[connection.peer]:
-                del self._by_peer[connection.peer]
+            if connection.refusal:
+                self._excess.pop(connection, None)
+            else:
+                self._admitted -= 1
+                self._by_peer[connection.peer] -= 1
+                if not self._by_peer[connection.peer]:
+                    del self._by_peer[connection.peer]
         self.notify_progress()
 
     def http_date(self) -> str:

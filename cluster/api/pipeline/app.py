@@ -36,7 +36,7 @@ from timeball.client.errors import (
     UnsupportedMediaType,
 )
 from timeball.cluster.api.auth.origins import OriginPolicy, grant, preflight_response
-from timeball.cluster.api.auth.permissions import Permission, Principal
+from timeball.cluster.api.auth.permissions import PUBLIC, WORK, Permission, Principal
 from timeball.cluster.api.auth.revocation import OpenRequests
 from timeball.cluster.api.encoding.codec import (
     CONTENT_TYPES,
@@ -188,6 +188,18 @@ class ApiApplication(Application):
     def prepare(self, request: Request) -> PendingResponse:
         """Return the response to a request, not yet begun."""
         return RequestTask(self, request)
+
+    def is_vital(self, request: Request) -> bool:
+        """Return whether a request is a probe, or a worker's request other than a claim.
+
+        A refused probe makes a load balancer end all requests to this node, and makes its peers
+        take it for unreachable. Refused heartbeats and reports make running jobs run again.
+        """
+        try:
+            route, _ = self.router.find(request.method, request.path)
+        except TimeballError:
+            return False
+        return route.permission is PUBLIC or (route.permission is WORK and not route.long_poll)
 
     def reject(self, request: Request, error: HttpError) -> Response:
         """Render an error of the HTTP server as a problem document."""

@@ -231,8 +231,8 @@ RULES = (
     Mutant(
         "one-peer-takes-all-connections",
         "A peer cannot exceed its connection limit.",
-        "cluster/http/server.py::HttpServer.admit",
-        "if self._by_peer[connection.peer] > self._max_per_peer:",
+        "cluster/http/server.py::HttpServer._exceeded_limit",
+        "if self._by_peer[peer] >= self._max_per_peer:",
         "if False:",
         ["test_connections_are_limited_per_peer_address"],
     ),

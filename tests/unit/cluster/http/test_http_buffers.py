@@ -3,9 +3,11 @@
 import asyncio
 
 import msgspec
+import pytest
 
 from support.fixtures import make_services
 from support.raft_harness import virtual
+from timeball.cluster.api.auth.permissions import PUBLIC, WORK
 from timeball.cluster.api.calls.call import DECODED_BODY_BYTES, BoundHandler
 from timeball.cluster.api.encoding.handler_results import (
     HandlerResult,
@@ -16,13 +18,14 @@ from timeball.cluster.api.pipeline.app import ApiApplication, GroupAccess
 from timeball.cluster.api.pipeline.forwarder import Forwarder
 from timeball.cluster.api.pipeline.router import Route
 from timeball.cluster.http.buffers import STALL_S, BufferPool
-from timeball.cluster.http.connection import PART_BYTES, Connection
+from timeball.cluster.http.connection import HEADER_DEADLINE_S, PART_BYTES, Connection
 from timeball.cluster.http.messages import Request
-from timeball.cluster.http.server import CONNECTION_BYTES, MAX_REJECTED, HttpServer
+from timeball.cluster.http.server import CONNECTION_BYTES, MAX_EXCESS, HttpServer
 
 MB = 1_000_000
 PAGE = b"GET /page HTTP/1.1\r\n\r\n"
 CLAIM = b"POST /claim HTTP/1.1\r\n\r\n"
+PROBE = b"GET /probe HTTP/1.1\r\n\r\n"
 HEAD = b"POST /echo HTTP/1.1\r\nContent-Length: %d\r\n\r\n"
 
 
@@ -82,6 +85,11 @@ class Site:
             Route(method="GET", pattern="/page", handler=self._page),
             Route(method="POST", pattern="/claim", handler=self._claim, write=True),
             Route(method="POST", pattern="/echo", handler=self._echo, plain=True, write=True),
+            Route(method="GET", pattern="/probe", handler=self._echo, permission=PUBLIC),
+            Route(method="POST", pattern="/report", handler=self._echo, permission=WORK),
+            Route(
+                method="POST", pattern="/poll", handler=self._echo, permission=WORK, long_poll=True
+            ),
         ]
         group = GroupAccess(
             serving=lambda: True,
@@ -207,10 +215,50 @@ async def test_pipelined_requests_behind_an_unread_response_count():
 @virtual
 async def test_memory_limits_the_number_of_connections():
     site = Site(connection_bytes=3 * CONNECTION_BYTES)
-    clients = [Client(site.server, b"") for _ in range(3 + MAX_REJECTED + 5)]
+    clients = [Client(site.server, HEAD % 0) for _ in range(4)]
+    assert [one.status for one in clients] == [200, 200, 200, 503]
+    for _ in range(MAX_EXCESS + 5):
+        Client(site.server, b"")
     await asyncio.sleep(0.01)
-    assert [one.status for one in clients[:4]] == [0, 0, 0, 503]
-    assert site.server.open_connections == 3 + MAX_REJECTED
+    assert site.server.open_connections == 3 + MAX_EXCESS
+    await asyncio.sleep(HEADER_DEADLINE_S)
+    assert site.server.open_connections == 3
+    assert not any(one.aborted for one in clients[:3])
+    await site.stop()
+
+
+@virtual
+@pytest.mark.parametrize(
+    "limit", [{"connection_bytes": CONNECTION_BYTES}, {"connections_per_peer": 1}], ids=str
+)
+async def test_connection_above_a_limit_carries_one_probe_or_report_and_nothing_else(limit):
+    site = Site(**limit)
+    Client(site.server, b"")
+    for _ in range(2 * MAX_EXCESS):
+        Client(site.server, b"")  # these never send a request
+    statuses = {
+        b"GET /probe": 200,
+        b"POST /report": 200,
+        b"POST /poll": 503,
+        b"GET /page": 503,
+        b"GET /unknown": 503,
+    }
+    for line, status in statuses.items():
+        client = Client(site.server, line + b" HTTP/1.1\r\n\r\n" + PROBE)
+        await asyncio.sleep(0.01)
+        assert client.status == status
+        assert client.received.count(b"HTTP/1.1 ") == 1
+        assert b"Connection: close" in client.received
+    await site.stop()
+
+
+@virtual
+async def test_connections_above_the_limit_take_no_place_that_becomes_free():
+    site = Site(connection_bytes=CONNECTION_BYTES)
+    first, _excess = (Client(site.server, b"") for _ in range(2))
+    first.abort()
+    await asyncio.sleep(0.01)
+    assert Client(site.server, HEAD % 0).status == 200
     await site.stop()
 
 
