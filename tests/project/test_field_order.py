@@ -39,24 +39,6 @@ def test_newer_job_option_is_stored_only_when_it_is_set():
     assert Later(tags=("a",), owner="me").stored() == (*released, *newer, "me")
 
 
-def test_every_newer_job_option_has_a_feature_level():
-    later = definitions.Options.__struct_fields__[definitions._FIRST_LEVEL_OPTIONS :]
-    assert tuple(definitions.OPTION_LEVELS) == later
-
-
-def test_operation_requires_the_feature_level_of_the_options_that_it_sets(monkeypatch):
-    class Later(definitions.Options, frozen=True):
-        owner: str = ""
-
-    monkeypatch.setitem(definitions.OPTION_LEVELS, "owner", 9)
-    old, new = (operations.NewJob("q", b"", options=Later(owner=name)) for name in ("", "me"))
-    assert operations.CreateJobs("", [old]).required_level() == 1
-    assert operations.CreateJobs("", [old, new]).required_level() == 9
-    assert operations.PutJob("nightly", new).required_level() == 9
-    changes = [operations.Change(options=options) for options in (None, old.options, new.options)]
-    assert [operations.UpdateJob(1, 0, one).required_level() for one in changes] == [1, 3, 9]
-
-
 def test_newer_fields_change_neither_stored_steps_nor_the_digest():
     class Options(definitions.Options, frozen=True):
         owner: str = ""

@@ -9,12 +9,7 @@ import pytest
 from support.clock_nodes import DECADE_MS, HOUR_MS, Nodes, claim
 from support.raft_harness import virtual
 from timeball.cluster.raft.core.clock_monitor import Reading, cautious_clock, majority_clock
-from timeball.cluster.raft.transport.messages import (
-    ClockProbe,
-    ClockReply,
-    PreVoteRequest,
-    TimeoutNow,
-)
+from timeball.cluster.raft.transport.messages import ClockReply, PreVoteRequest, TimeoutNow
 
 
 @pytest.mark.parametrize("jump_ms", [DECADE_MS, -DECADE_MS, 2_000])
@@ -197,23 +192,6 @@ async def test_a_single_node_follows_its_clock():
     await cluster.serving()
     cluster.skews["a"] = 9 * HOUR_MS
     assert abs(await cluster.error_ms() - 9 * HOUR_MS) < 50
-
-
-@virtual
-async def test_node_among_older_releases_sends_no_clock_probe_and_ignores_a_clock_jump():
-    cluster = Nodes()
-    cluster.older = {"b", "c"}
-    await cluster.start()
-    if (leader := await cluster.serving()).me.name != "a":
-        await cluster.settled()
-        cluster[leader.me.name].engine.leadership.hand_over()
-        await cluster.wait(lambda: cluster.nodes["a"].group.serving)
-    cluster.skews["a"] = DECADE_MS
-    for _ in range(10):
-        assert abs(await cluster.error_ms()) < 50
-        await asyncio.sleep(0.1)
-    assert cluster.leader.name != "a"
-    assert not any(isinstance(message, ClockProbe) for _, _, message in cluster.wire.sent)
 
 
 def test_slow_probe_reply_does_not_confirm_a_clock():

@@ -9,7 +9,6 @@ import pytest
 from support.clock_nodes import DECADE_MS, HOUR_MS, Nodes, claim
 from support.raft_harness import virtual
 from timeball.cluster.maintenance.log_time import ClocksDisagree
-from timeball.cluster.raft.errors import LevelTooLow
 from timeball.cluster.state.schema.operations import CreateJobs, NewJob
 
 
@@ -85,14 +84,3 @@ async def test_log_time_is_not_set_to_a_clock_that_no_majority_confirms():
     await asyncio.sleep(5)
     with pytest.raises(ClocksDisagree):
         await (await cluster.serving()).group.log_time.repair()
-
-
-@virtual
-async def test_log_time_repair_requires_feature_level_2():
-    cluster = Nodes("a")
-    cluster.older = {"a"}
-    leader = await with_log_time_ahead(cluster)
-    assert "upgrade every node" in leader.group.log_time.problem
-    with pytest.raises(LevelTooLow):
-        await leader.group.log_time.repair()
-    assert leader.group.serving

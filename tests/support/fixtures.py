@@ -198,6 +198,12 @@ def call_handler(services, request):
     return route.handler(request)
 
 
+def start_at_newest_level(state):
+    """Raise a new state's feature level, as a leader does before it serves, without an entry."""
+    state._store.level = state.supported_level
+    state.limits.adopt_level(state.level)
+
+
 def set_release(cluster, level):
     """Make a virtual cluster act like a release whose highest feature level is `level`."""
     state = cluster._node.group.state

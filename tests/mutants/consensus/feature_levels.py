@@ -5,8 +5,6 @@ from mutants.mutant import Mutant
 COMMIT = "cluster/raft/group_commit.py"
 MACHINE = "cluster/state/machine.py"
 LEVELS = "cluster/maintenance/upgrade.py"
-LOWER_LEVEL = "test_cluster_at_a_lower_level_keeps_its_limits_and_asks_for_an_upgrade"
-PERSON = ["test_task_and_workflow_that_a_person_starts_are_audited"]
 
 RULES = (
     Mutant(
@@ -82,20 +80,12 @@ RULES = (
         ["test_leader_learns_feature_levels_from_replies_and_forgets_them_on_reconnect"],
     ),
     Mutant(
-        "large-values-at-a-lower-level",
-        "A value above 64 KiB is refused until every node can handle it.",
-        "cluster/api/encoding/payloads.py::pack_at_level",
-        "level < LARGE_VALUES",
-        "False",
-        [LOWER_LEVEL],
-    ),
-    Mutant(
         "large-tables-at-a-lower-level",
         "Nodes of different releases refuse the same checkpoints.",
         "cluster/state/schema/durable.py::max_table_bytes",
         "level >= LARGE_VALUES",
         "True",
-        [LOWER_LEVEL],
+        ["test_journal_of_a_lower_level_replays_with_the_table_limit_of_its_time"],
     ),
     Mutant(
         "limits-rise-before-the-level",
@@ -106,27 +96,11 @@ RULES = (
         ["test_size_limits_rise_only_when_the_feature_level_is_raised"],
     ),
     Mutant(
-        "people-are-audited-below-their-level",
-        "No node gets an audited operation of which it would make another entry.",
-        "cluster/api/calls/auditing.py::Auditor.wrap",
-        "if is_newer and",
-        "if False and",
-        PERSON,
-    ),
-    Mutant(
         "archive-message-to-an-older-release",
         "Archive messages go only to nodes that have announced support for them.",
         "cluster/raft/consensus.py::Consensus.send_aside",
         " and engine.membership.accepts_asides(peer)",
         "",
         ["test_no_archive_message_is_sent_to_a_node_that_does_not_accept_it"],
-    ),
-    Mutant(
-        "reservations-at-level-one",
-        "A leader grants reserved leases only from feature level 2 on.",
-        "cluster/dispatch/claims/matcher.py::ClaimMatcher.operation_for",
-        "request.prefetch and self._state.level >= feature_levels.RESERVED_LEASES",
-        "request.prefetch",
-        ["test_reserved_leases_need_feature_level_2"],
     ),
 )

@@ -388,14 +388,6 @@ RULES = (
         ["test_new_cluster_has_every_feature_once_its_leader_is_ready"],
     ),
     Mutant(
-        "members-change-below-their-level",
-        "Members change only once every node can read the change.",
-        f"{ENDPOINTS}::_changing",
-        "feature_levels.MEMBERSHIP_CHANGES",
-        "feature_levels.FIRST_LEVEL",
-        ["test_members_do_not_change_before_every_node_is_upgraded"],
-    ),
-    Mutant(
         "members-promoted-without-history",
         "A new node gets its vote only once it has the history.",
         "cluster/server/group.py::RaftGroup._has_history",

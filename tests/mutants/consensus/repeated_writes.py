@@ -86,14 +86,6 @@ RULES = (
         ["test_lagging_leader_checks_for_a_receipt_before_rejecting_a_repeated_write"],
     ),
     Mutant(
-        "receipts-below-their-level",
-        "No receipt is proposed, or promised, below feature level 2.",
-        "cluster/api/writes/admin.py::_request_id",
-        " and services.state.level >= feature_levels.RECEIPTS",
-        "",
-        ["test_below_feature_level_2_admin_writes_are_not_deduplicated"],
-    ),
-    Mutant(
         "forwarded-write-is-resent",
         "A forwarding node sends a write once.",
         "cluster/api/pipeline/forwarder.py::Forwarder._send",

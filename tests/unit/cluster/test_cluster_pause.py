@@ -30,7 +30,6 @@ from timeball.client.cli import main
 from timeball.client.messages import WATCH_CHECKPOINT, CheckpointWrite, WaitWatch
 from timeball.client.testing import SyncVirtualCluster, VirtualCluster
 from timeball.cluster.backup.restore import fence_old_cluster, load_backup
-from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.durable import Activity
 from timeball.cluster.state.schema.operations import SetClusterPaused
 
@@ -317,15 +316,6 @@ async def test_late_repeat_of_a_resume_does_not_end_the_next_pause():
     for path, request_id in (PAUSE, "1"), (RESUME, "2"), (PAUSE, "3"), (RESUME, "2"):
         await nodes.admin("POST", path, **{"timeball-request-id": request_id})
     assert (await nodes.admin("GET", "/v1/cluster"))["pause"] is not None
-
-
-@virtual
-async def test_cluster_with_an_older_node_refuses_the_pause(monkeypatch):
-    monkeypatch.setattr(feature_levels, "CLUSTER_PAUSE", feature_levels.SUPPORTED_LEVEL + 1)
-    nodes = await AuthNodes().start()
-    reply = await nodes.ask(ADMIN, "POST", PAUSE)
-    assert reply.status == 409
-    assert "pausing the cluster needs feature level" in reply.body["detail"]
 
 
 def test_sync_client_waits_for_a_running_job():

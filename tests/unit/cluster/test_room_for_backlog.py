@@ -11,7 +11,6 @@ from timeball.client import NewJob
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.runtime.resources import MIB, MemoryPlan
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import RewindLogTime, SetBudget
 from timeball.cluster.state.schema.settings import Budget
 
@@ -49,7 +48,6 @@ async def test_leader_sets_both_budgets_of_its_plan():
     await asyncio.sleep(5)
     budget = (await nodes.serving()).group.state.memory.budget
     assert (budget.max_bytes, budget.retention_bytes) == (1_460 * MIB, 113 * MIB)
-    assert SetBudget(budget).required_level() == feature_levels.RETENTION_BUDGET
     assert plan.events == MemoryPlan.of(512 * MIB, "").events
 
 

@@ -8,12 +8,10 @@ from datetime import timedelta
 
 import pytest
 
-from support.fixtures import set_release
 from timeball.client import After, Retry, Snooze, Success, Worker, Workflow, current_execution, task
 from timeball.client.cli import health
 from timeball.client.messages import CheckpointWrite, Suspension
 from timeball.client.testing import VirtualCluster
-from timeball.cluster.state.schema.feature_levels import LAST_RESORT
 from timeball.cluster.state.schema.operations import SetBudget
 from timeball.cluster.state.schema.settings import Budget
 
@@ -21,7 +19,6 @@ KIB, MIB = 1 << 10, 1 << 20
 HOUR = timedelta(hours=1)
 ONCE = Retry(max_attempts=1)
 """Waiting for room must cost no attempt."""
-with_and_without_last_resort = pytest.mark.parametrize("level", [LAST_RESORT - 1, LAST_RESORT])
 calls: Counter[tuple[int, int]] = Counter()
 
 
@@ -104,13 +101,11 @@ class Full:
 
 
 @asynccontextmanager
-async def full(budget: int, level: int = 0, **quotas: int):
+async def full(budget: int, **quotas: int):
     calls.clear()
     logging.disable(logging.WARNING)
     try:
         async with VirtualCluster(temporary_store=False) as cluster:
-            if level:
-                set_release(cluster, level)
             world = Full(cluster)
             await world.set_budget(budget)
             for queue, size in quotas.items():
@@ -357,16 +352,6 @@ async def test_queue_that_is_full_of_jobs_with_follow_ups_drains():
             await world.drain(128)
 
 
-async def test_follow_ups_that_never_fit_use_an_attempt_without_the_last_resort():
-    async with full(16 * MIB, level=LAST_RESORT - 1) as world:
-        await world.client.update_queue("big", max_pending=2)
-        job = await splitter.submit(world.client, 10)
-        async with Worker(world.client, tasks=[splitter]):
-            assert await world.cluster.run_until_idle() > HOUR
-        ended = await world.client.execution(job.execution_id)
-        assert (ended.state, ended.attempts[-1].error_type) == ("dead", "FollowUpsRefused")
-
-
 @pytest.mark.parametrize(("quotas", "cause"), [({"big": MIB}, "quota"), ({}, "memory budget")])
 async def test_status_and_attention_list_name_the_limit_that_is_full(quotas, cause):
     async with full(4 * MIB, **quotas) as world:
@@ -385,14 +370,13 @@ async def test_status_and_attention_list_name_the_limit_that_is_full(quotas, cau
         assert not health.problems(await world.client.cluster())
 
 
-@with_and_without_last_resort
-async def test_a_holder_of_the_overdraft_does_not_block_the_job_that_it_waits_for(level):
+async def test_a_holder_of_the_overdraft_does_not_block_the_job_that_it_waits_for():
     @task(queue="big", retry=ONCE)
     async def waiter(number: int, other_id: str) -> None:
         await store(number, 4, 60_000)
         await current_execution().wait_for("other", other_id)
 
-    async with full(64 * MIB, level, big=100_000) as world:
+    async with full(64 * MIB, big=100_000) as world:
         other = await sleeper.with_options(delay=timedelta(minutes=1)).submit(world.client, 0)
         for number in range(1, 4):
             await waiter.submit(world.client, number, other.id)
@@ -401,8 +385,7 @@ async def test_a_holder_of_the_overdraft_does_not_block_the_job_that_it_waits_fo
 
 
 @pytest.mark.parametrize("through", ["itself", "a child", "another job"])
-@with_and_without_last_resort
-async def test_the_job_that_a_holder_waits_for_passes_others_that_wait_for_room(through, level):
+async def test_the_job_that_a_holder_waits_for_passes_others_that_wait_for_room(through):
     job_ids = []
 
     @task(queue="big", retry=ONCE)
@@ -422,7 +405,7 @@ async def test_the_job_that_a_holder_waits_for_passes_others_that_wait_for_room(
     async def grower(number: int) -> None:
         await store(number, 4, 60_000)
 
-    async with full(64 * MIB, level, big=100_000) as world:
+    async with full(64 * MIB, big=100_000) as world:
         later = grower.with_options(delay=timedelta(minutes=1))
         job_ids += [(await later.submit(world.client, number)).id for number in range(1, 5)]
         relay_id = (await relay.submit(world.client)).id if through == "another job" else ""
@@ -494,10 +477,9 @@ async def large_asker(job_id: str, parts: int = 4) -> None:
 
 
 @pytest.mark.parametrize("names", ["aaaaa", "aabbc"])
-@with_and_without_last_resort
-async def test_several_holders_that_wait_for_requests_do_not_block_their_askers(names, level):
+async def test_several_holders_that_wait_for_requests_do_not_block_their_askers(names):
     servers = {name: task(serve, name=name, queue="big", retry=ONCE) for name in names}
-    async with full(64 * MIB, level) as world:
+    async with full(64 * MIB) as world:
         jobs = [await servers[name].submit(world.client, 2) for name in names]
         for job in jobs * 2:
             await large_asker.submit(world.client, job.id, 0)
@@ -506,10 +488,9 @@ async def test_several_holders_that_wait_for_requests_do_not_block_their_askers(
             await world.drain(15, timedelta(minutes=10))
 
 
-@with_and_without_last_resort
-async def test_holders_that_ask_do_not_block_a_recipient_that_has_not_started(level):
+async def test_holders_that_ask_do_not_block_a_recipient_that_has_not_started():
     server = task(serve, queue="big", retry=ONCE)
-    async with full(64 * MIB, level, big=100_000) as world:
+    async with full(64 * MIB, big=100_000) as world:
         # Not a whole second: each of its tries would come just as the holders' snoozes end.
         job = await server.with_options(delay=timedelta(seconds=60.5)).submit(world.client, 3, 4)
         for _ in range(3):
@@ -518,8 +499,7 @@ async def test_holders_that_ask_do_not_block_a_recipient_that_has_not_started(le
             await world.drain(4, timedelta(minutes=10))
 
 
-@with_and_without_last_resort
-async def test_holders_that_wait_for_replies_do_not_block_the_job_that_they_have_asked(level):
+async def test_holders_that_wait_for_replies_do_not_block_the_job_that_they_have_asked():
     job_ids = []
 
     @task(queue="big", retry=ONCE)
@@ -534,7 +514,7 @@ async def test_holders_that_wait_for_replies_do_not_block_the_job_that_they_have
         else:
             await (serve(2, 4) if role == "serve" else store(2, 4, 60_000))
 
-    async with full(64 * MIB, level, big=100_000) as world:
+    async with full(64 * MIB, big=100_000) as world:
         for delay in (timedelta(seconds=30), timedelta(seconds=40)):
             job = await peer.with_options(delay=delay).submit(world.client, "grow")
             await job.send_message("so that it ranks like the one that is asked")
@@ -546,9 +526,8 @@ async def test_holders_that_wait_for_replies_do_not_block_the_job_that_they_have
             await world.drain(5, timedelta(minutes=10))
 
 
-@with_and_without_last_resort
-async def test_quota_bounds_the_tasks_that_wait_for_messages(level):
-    async with full(16 * MIB, level, big=MIB) as world:
+async def test_quota_bounds_the_tasks_that_wait_for_messages():
+    async with full(16 * MIB, big=MIB) as world:
         for number in range(12):
             await receiver.submit(world.client, number)
         async with Worker(world.client, tasks=[receiver]):
@@ -556,8 +535,7 @@ async def test_quota_bounds_the_tasks_that_wait_for_messages(level):
         assert MIB < world.peaks["big"] < 1.9 * MIB
 
 
-@with_and_without_last_resort
-async def test_the_grandchild_of_a_holder_passes_others_that_wait_for_room(level):
+async def test_the_grandchild_of_a_holder_passes_others_that_wait_for_room():
     @task(queue="other", retry=ONCE)
     async def middle() -> None:
         await current_execution().call("grandchild", node.step("leaf"))
@@ -573,7 +551,7 @@ async def test_the_grandchild_of_a_holder_passes_others_that_wait_for_room(level
         else:
             await store(1, 4, 60_000)
 
-    async with full(64 * MIB, level, big=100_000) as world:
+    async with full(64 * MIB, big=100_000) as world:
         for _ in range(3):
             await node.with_options(delay=timedelta(minutes=1)).submit(world.client, "leaf")
         await node.submit(world.client, "root")

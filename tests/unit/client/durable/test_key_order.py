@@ -4,12 +4,10 @@ from datetime import timedelta
 
 import pytest
 
-from support.fixtures import set_release
+from support.old_states import upgraded
 from timeball.client import App, Every, NonRetryable, Retry, Snooze, Worker
 from timeball.client.messages import Hold
 from timeball.client.testing import VirtualCluster
-from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.state.schema.operations import RaiseLevel
 
 SECOND = timedelta(seconds=1)
 ORDERED = {
@@ -24,7 +22,7 @@ errors: dict[int, BaseException] = {}
 """What the first run of an event raises."""
 
 
-@app.task(**ORDERED)
+@app.task(name="event", **ORDERED)
 async def event(number: int) -> None:
     if number in errors:
         raise errors.pop(number)
@@ -140,13 +138,9 @@ async def test_a_replayed_run_of_a_schedule_goes_after_the_run_that_holds_the_ke
     assert retried.finished_at <= replayed.finished_at
 
 
-async def test_runs_that_waited_for_each_other_go_on_after_an_upgrade(cluster):
-    set_release(cluster, level := feature_levels.KEY_HOLDERS_FIRST - 1)
-    async with Worker(cluster.client(), tasks=app):
-        await replay_beside_a_retry(cluster, "skip")
-        assert applied == []
-        group = cluster._node.group
-        group.state.supported_level = level + 1
-        await group.commit.propose(RaiseLevel(level, level + 1))
-        await cluster.advance(seconds=5)
-    assert applied == [0, 0]
+async def test_runs_that_waited_for_each_other_go_on_after_an_upgrade():
+    """At level 16, `replay_beside_a_retry` has left both runs waiting."""
+    applied.clear()
+    errors.clear()
+    async with upgraded("runs-wait-for-each-other") as cluster:
+        assert await work(cluster) == [0, 0]

@@ -6,14 +6,12 @@ from datetime import timedelta
 
 import pytest
 
-from support.fixtures import set_release
 from support.tasks.stream_reading import emit, follow, surviving, write
 from timeball.client import (
     ChildFailed,
     Discard,
     NonRetryable,
     Retry,
-    TaskFailed,
     TooLarge,
     current_execution,
     task,
@@ -179,11 +177,3 @@ async def test_bad_names_are_refused_at_the_call(streams, message):
         write("fine")
 
     assert await follow_children(body) == ["fine"]
-
-
-async def test_a_cluster_below_level_13_refuses_the_call():
-    async with VirtualCluster(tasks=[relay, speaker]) as cluster:
-        set_release(cluster, 12)
-        job = await relay.submit(cluster.client(), "a")
-        with pytest.raises(TaskFailed, match="streams needs feature level 13"):
-            await job.result()

@@ -10,7 +10,6 @@ from datetime import UTC, datetime, timedelta
 import pydantic
 import pytest
 
-from support.fixtures import set_release
 from support.tasks import streaming
 from support.tasks.stream_reading import emit, follow, surviving, write
 from timeball.client import (
@@ -372,8 +371,7 @@ async def test_the_items_of_an_endless_loop_make_way_for_new_ones(how):
     assert surviving(entries) == [4, LARGE, LARGE]
 
 
-@pytest.mark.parametrize("level", [12, 13])
-async def test_a_task_fills_its_table_beyond_a_quota_without_repeating_a_function(level):
+async def test_a_task_fills_its_table_beyond_a_quota_without_repeating_a_function():
     calls = []
 
     async def speak():
@@ -389,37 +387,8 @@ async def test_a_task_fills_its_table_beyond_a_quota_without_repeating_a_functio
         await current_execution().checkpoint("speak", speak)
 
     async with VirtualCluster(tasks=[writer], temporary_store=False) as cluster:
-        set_release(cluster, level)
         await cluster.client().update_queue(writer.queue, max_bytes=50_000)
         await (await writer.submit(cluster.client())).result(wait=10 * MINUTE)
-
-
-@pytest.mark.parametrize("end", ["return", "restart", "snooze", "sleep"])
-async def test_a_cluster_below_level_12_keeps_the_work_for_a_replay(end):
-    paid, runs = [], []
-
-    @task
-    async def writer() -> None:
-        run = current_execution()
-        runs.append(None)
-        await run.checkpoint("pay", paid.append, 1)
-        write("a")
-        if len(runs) == 1 and end == "restart":
-            run.restart()
-        if len(runs) == 1 and end == "snooze":
-            raise Snooze(MINUTE)
-        if end == "sleep":
-            await run.sleep("pause", MINUTE)
-
-    async with VirtualCluster(tasks=[writer]) as cluster:
-        set_release(cluster, 11)
-        job = await writer.submit(cluster.client())
-        with pytest.raises(TaskFailed, match="a stream needs feature level 12"):
-            await job.result()
-        set_release(cluster, 12)
-        await cluster.client().replay([job.id])
-        assert [item async for item in job.stream("out")] == ["a"]
-    assert (len(paid), len(runs)) == (1, 3 if end == "sleep" else 2)
 
 
 async def test_a_reader_keeps_its_place_in_a_dead_letter_and_a_rerun_begins_anew():
@@ -469,11 +438,9 @@ async def test_the_id_of_a_recurring_job_names_no_stream():
             await anext(cluster.client().stream(job.job_id, "out"))
 
 
-async def run_at_quota(writer, count, level=None):
+async def run_at_quota(writer, count):
     """Return the finished jobs' items, and the most bytes that their queue of 50 kB has had."""
     async with VirtualCluster(temporary_store=False) as cluster:
-        if level:
-            set_release(cluster, level)
         client, sizes = cluster.client(), []
         await client.update_queue(writer.queue, max_bytes=50_000)
         jobs = [await writer.submit(client) for _ in range(count)]
@@ -517,19 +484,6 @@ async def test_a_full_queue_starts_no_further_streaming_job_beside_the_running_o
 
     await run_at_quota(writer, 12)
     assert beside[8:] == [0] * 4
-
-
-async def test_below_level_13_writers_that_exceed_their_quota_are_released():
-    item = "x" * 20_000
-
-    @task(retry=Retry(max_attempts=1))
-    async def writer() -> None:
-        for _ in range(5):
-            await emit(item)
-
-    items, most_bytes = await run_at_quota(writer, 8, level=12)
-    assert items == [[item] * 5] * 8
-    assert 100_000 < most_bytes < 200_000
 
 
 async def test_without_memory_in_the_cluster_items_are_dropped_and_no_function_runs_again(

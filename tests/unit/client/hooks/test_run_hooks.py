@@ -8,12 +8,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from support.fixtures import set_release
 from support.tasks import hooks_elsewhere
 from timeball.client import App, NonRetryable, Retry, RetryLater, Worker, current_execution, task
 from timeball.client.messages import NewJob
 from timeball.client.testing import ImmediateCluster, VirtualCluster
-from timeball.cluster.state.schema.feature_levels import LAST_RESORT
 
 TWICE = Retry(max_attempts=2, backoff="list", delays_ms=(10,), non_retryable_errors=(LookupError,))
 KINDS = ("before_run", "on_retry", "on_failure", "after_run")
@@ -240,21 +238,6 @@ async def test_follow_ups_that_the_cluster_refuses_for_good_are_a_final_failure(
     calls = record(one, ["on_retry", "on_failure"])
     view = await run_once(cluster, one)
     assert (view.state, len(view.attempts), calls) == ("dead", 1, ["on_failure CompletionRefused"])
-
-
-async def test_a_refusal_that_the_cluster_retries_is_not_final_because_of_retry_on(cluster):
-    set_release(cluster, LAST_RESORT - 1)  # later levels let the follow-ups through
-    await cluster.client().update_queue("full", max_pending=1)
-    await cluster.client().create(queue="full")
-    follow_ups = [NewJob(queue="full")] * 2  # one would fit into the margin
-    one = make(lambda: current_execution().follow_up(*follow_ups), True, retry_on=OSError)
-    calls = record(one, ["on_retry", "on_failure"])
-    async with Worker(cluster.client(), tasks=[one]):
-        job = await one.submit(cluster.client())
-        await cluster.advance(hours=2)  # its follow-ups first wait for room
-    view = await cluster.client().execution(job.execution_id)
-    assert [one.outcome for one in view.attempts if not one.suspended] == ["failed"] * 2
-    assert calls == ["on_retry CompletionRefused", "on_failure CompletionRefused"]
 
 
 async def test_each_run_that_middleware_repeats_gets_after_run(cluster, caplog):

@@ -8,8 +8,6 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
-from support.auth_nodes import AuthNodes
-from support.raft_harness import virtual
 from timeball.client import (
     App,
     Conflict,
@@ -281,13 +279,3 @@ def test_inline_fixtures_enforce_limits_and_move_the_clock_past_them():
         assert cluster.client().job(job.job_id).limits == (LimitUse("tenant", "c"),)
         cluster.run_until_idle()
         assert app.ran.count("c") == 2
-
-
-@virtual
-async def test_cluster_below_the_feature_level_refuses_limits():
-    nodes = AuthNodes()
-    nodes.levels["a"] = 13
-    api = (await nodes.start()).client()
-    assert await declare(api, release()) == ["refused"]
-    with pytest.raises(Conflict, match="a named limit"):
-        await api.create(limits=["tenant"])

@@ -6,7 +6,6 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from msgspec.structs import replace
 
-from support.fixtures import set_release
 from timeball import App, Ending, Every, Retry
 from timeball.client import Worker, messages
 from timeball.client.testing import VirtualCluster
@@ -174,12 +173,3 @@ async def test_edit_of_a_frequent_schedule_stores_its_former_definition_once():
 
 
 async def nothing(text: str) -> None: ...
-
-
-async def test_older_feature_level_stores_no_definition_for_a_run_that_has_ended():
-    async with VirtualCluster(start=START) as cluster:
-        set_release(cluster, 21)
-        put = await bill.aput_schedule("ann", DAILY, "basic")
-        await work(cluster, 5 * MINUTE)
-        await edit()
-        assert cluster._node.group.state.job(int(put.job_id)).recurrence.begun == {}

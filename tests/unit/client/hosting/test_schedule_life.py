@@ -6,12 +6,13 @@ from functools import partial
 
 import pytest
 
+from support.old_states import upgraded
 from timeball import App, Cron, Every, NonRetryable, current_execution
 from timeball.client import At, InvalidRequest, Worker
 from timeball.client.runtime.mistakes import warn_of_repeated_put
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema.operations import RaiseLevel, SetBudget
+from timeball.cluster.state.schema.operations import SetBudget
 from timeball.cluster.state.schema.settings import Budget
 
 MARCH_1 = datetime(2027, 3, 1, tzinfo=UTC)
@@ -259,24 +260,19 @@ async def test_timer_is_moved_fires_once_and_can_be_set_again(cluster, caplog):
 # --- records from before feature level 19 ------------------------------------------------------
 
 
-@pytest.mark.parametrize("upgrades", [True, False])
 @pytest.mark.parametrize(
-    ("before", "after", "expected"),
+    ("name", "before", "after", "expected"),
     [
-        ({"start": MARCH_1 + 65 * SECOND}, {}, ["03-01", "04-01"]),
-        ({"start": MARCH_1 + 65 * SECOND, "max_runs": 1}, {}, ["03-01"]),
-        ({"until": MARCH_31}, {"until": None}, ["03-01", "04-01"]),
-        ({"start": MARCH_1 + 9 * DAY, "jitter": DAY}, {"max_runs": 5}, ["03-01", "03-10"]),
+        ("leading-clock", {"start": MARCH_1 + 65 * SECOND}, {}, ["04-01"]),
+        ("ended", {"start": MARCH_1 + 65 * SECOND, "max_runs": 1}, {}, []),
+        ("notice", {"until": MARCH_31}, {"until": None}, ["04-01"]),
+        ("owed", {"start": MARCH_1 + 9 * DAY, "jitter": DAY}, {"max_runs": 5}, ["03-01", "03-10"]),
     ],
-    ids=["leading clock", "ended", "notice", "owed"],
 )
-async def test_schedule_of_level_18_keeps_its_times(cluster, before, after, expected, upgrades):
-    await cluster.advance(minutes=1)  # the leader stops looking for a higher level
-    level, cluster.state._store.level = cluster.state.level, 18
-    await put(monthly(**before))
-    await cluster.advance(seconds=1)
-    if upgrades:
-        assert await cluster._node.group.commit.propose(RaiseLevel(current=18, level=level))
-    assert ((await put(monthly(**before | after))).status == "unchanged") == (not after)
-    await cluster.advance(days=35)
+async def test_schedule_of_level_18_keeps_its_times(name, before, after, expected):
+    """`before` was put at 00:01 on March 1, a second ago. All but the last have billed since."""
+    bills.clear()
+    async with upgraded(f"monthly-{name}") as cluster, Worker(cluster.client(), tasks=[bill]):
+        assert ((await put(monthly(**before | after))).status == "unchanged") == (not after)
+        await cluster.advance(days=35)
     assert bills == expected

@@ -6,14 +6,12 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from support.fixtures import set_release
+from support.old_states import upgraded
 from timeball import App, Every, Retry, RetryLater, current_execution
 from timeball.client import At, Client, Conflict, InvalidRequest, Worker
 from timeball.client.tasks import schedule_lookups
 from timeball.client.testing import SyncVirtualCluster, VirtualCluster
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.state.schema.operations import RaiseLevel
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 MINUTE, HOUR, DAY = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
@@ -400,40 +398,21 @@ def test_plain_task_cannot_put_back_the_schedule_whose_delete_has_cancelled_it(s
     assert seen[1:] == ["bob", "signed up"]
 
 
-async def upgrade(cluster):
-    group = cluster._node.group
-    group.state.load(list(group.state.dump()))
-    await cluster._node.set_clock(lambda: None, is_switch=False)
-    group.state.supported_level = feature_levels.SUPPORTED_LEVEL
-    await cluster.advance()
-    await group.commit.propose(RaiseLevel(group.state.level, feature_levels.SUPPORTED_LEVEL))
-    assert group.state.level >= feature_levels.ROUNDS
-
-
-@pytest.mark.parametrize("left", ["due", "retrying", "doubled", "deleted in vain"])
-async def test_timers_of_level_21_can_be_deleted_after_an_upgrade(cluster, left):
-    set_release(cluster, 21)
-    await put_due(cluster, "flaky")
-    if left == "retrying":
-        await work(cluster, MINUTE)
-        log.clear()
-    if left in ("doubled", "deleted in vain"):
-        await put_due(cluster, "second")
-        await remind.aput_schedule("ann", At(cluster.now + HOUR), "third")
-    if left == "deleted in vain":
+@pytest.mark.parametrize("left", ["due", "retrying", "doubled", "deleted-in-vain"])
+async def test_timers_of_level_21_can_be_deleted_after_an_upgrade(left):
+    """The last two have two due timers and a third one ahead, which was all that a delete ended."""
+    log.clear()
+    async with upgraded(f"timers-{left}") as cluster:
         assert await remind.adelete_schedule("ann") is True
-    await upgrade(cluster)
-    assert await remind.adelete_schedule("ann") is True
-    await work(cluster, DAY)
+        await work(cluster, DAY)
     assert log == []
 
 
-async def test_doubled_timers_of_level_21_take_turns_after_an_upgrade(cluster):
-    set_release(cluster, 21)
-    await put_due(cluster, "first", 5)
-    await put_due(cluster, "second", 5)
-    await upgrade(cluster)
-    await work(cluster, HOUR)
+async def test_doubled_timers_of_level_21_take_turns_after_an_upgrade():
+    """Both are due, and take five minutes."""
+    log.clear()
+    async with upgraded("timers-slow") as cluster:
+        await work(cluster, HOUR)
     assert log == ["first begins", "first ends", "second begins", "second ends"]
 
 

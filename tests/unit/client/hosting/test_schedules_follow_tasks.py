@@ -8,7 +8,7 @@ import pytest
 
 from support.auth_nodes import AuthNodes
 from support.deploy_checks import findings, report
-from support.fixtures import set_release
+from support.old_states import upgraded
 from support.raft_harness import virtual
 from support.sim.checks.sizes import check_sizes
 from timeball.client import (
@@ -33,8 +33,6 @@ from timeball.client.worker.hosting.discovery import Discovered
 from timeball.cluster.api.writes.task_schedules import follower
 from timeball.cluster.services.node import HOLD_S
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema.feature_levels import TASK_SCHEDULES
-from timeball.cluster.state.schema.operations import RaiseLevel
 
 MINUTELY, YEARLY = Cron("* * * * *"), Cron("0 0 1 7 *")
 TWELVE = Retry(max_attempts=12)
@@ -472,18 +470,11 @@ async def test_upgrade_of_one_deployment_leaves_the_others_schedules(api, monkey
 
 
 @pytest.mark.parametrize("queues", [("eu", "us"), ("default", "us"), ("us", "default")])
-async def test_regions_keep_their_schedules_if_the_upgrade_gives_each_app_its_tasks_queue(
-    monkeypatch, queues
-):
-    async with VirtualCluster(start="2026-03-02T09:00:30Z") as cluster:
-        set_release(cluster, TASK_SCHEDULES - 1)
-        api, group, jobs = cluster.client(), cluster._node.group, {}
-        with released_workers(monkeypatch):
-            for queue in queues:
-                await work(api, old := release(queue=queue))
-                jobs[queue] = (await put_as_released(api, old, "ann")).job_id
-        group.state.supported_level = TASK_SCHEDULES
-        await group.commit.propose(RaiseLevel(TASK_SCHEDULES - 1, TASK_SCHEDULES))
+async def test_regions_keep_their_schedules_if_the_upgrade_gives_each_app_its_tasks_queue(queues):
+    """At level 17, each queue had a worker of `release(queue=…)`, and a yearly schedule "ann"."""
+    async with upgraded("regions-" + "-".join(queues)) as cluster:
+        api = cluster.client()
+        jobs = {job.queue: job.job_id async for job in api.jobs()}
         with use_client(api):
             for priority, queue in enumerate(queues * 2):
                 new = deployed(queue, priority=priority)

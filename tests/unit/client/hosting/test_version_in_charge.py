@@ -247,17 +247,6 @@ async def test_records_are_shared_and_bounded_and_confirmations_write_nothing():
 
 
 @virtual
-async def test_resume_below_the_feature_level_warns_that_it_restores_nothing():
-    nodes = AuthNodes()
-    nodes.levels["a"] = 15
-    api = (await nodes.start()).client()
-    await apply(api, release("1", 1))
-    await apply(api, release("2", 2))
-    assert "no record of what shop@1 declares" in (await api.resume_version("shop@1")).warnings[-1]
-    await expect(api, 2)
-
-
-@virtual
 async def test_oldest_records_make_room_and_a_lack_of_room_stops_no_deploy(monkeypatch):
     nodes = await AuthNodes().start()
     api, state = nodes.client(), nodes.nodes["a"].group.state

@@ -3,9 +3,9 @@
 from support.fixtures import Log
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.create_result import CreateStatus
-from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, OUTBOX, OUTBOX_SCHEDULES
+from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, OUTBOX
 from timeball.cluster.state.schema.operations import NewJob, RaiseLevel, ReleaseRows, SendRow
-from timeball.cluster.state.schema.outbox import RELEASED_KEPT, NamedChange
+from timeball.cluster.state.schema.outbox import RELEASED_KEPT
 
 JOB = NewJob("mail", b"\xc0")
 
@@ -35,10 +35,6 @@ def test_rows_wait_while_the_most_receipts_are_held():
     assert second.status is CreateStatus.KEYS_FULL
     _, second = log.apply(ReleaseRows(["a"]), SendRow("b", 0, JOB))
     assert second.id > first.id
-
-
-def test_change_of_a_schedule_needs_its_feature_level():
-    assert SendRow("a", 0, schedule=NamedChange("n", "mail")).required_level() == OUTBOX_SCHEDULES
 
 
 def test_discarded_row_is_not_created_by_a_late_relay():

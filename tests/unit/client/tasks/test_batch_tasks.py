@@ -12,8 +12,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from support.auth_nodes import ADMIN, AuthNodes
-from support.raft_harness import virtual
 from support.tasks import batches
 from timeball.client import (
     App,
@@ -704,12 +702,3 @@ def test_jobs_from_an_outbox_are_batched_by_their_key(tmp_path, calls):
             index.using(database).enqueue_many(each(Document(name, "") for name in "abab"))
         outbox.relay()
     assert sorted(calls) == [["a", "a"], ["b", "b"]]
-
-
-@virtual
-async def test_a_cluster_below_level_14_refuses_batch_jobs():
-    nodes = AuthNodes()
-    nodes.levels["a"] = 13
-    await nodes.start()
-    reply = await nodes.ask(ADMIN, "POST", "/v1/jobs", {"batch": {"size": 2}})
-    assert (reply.status, "feature level 14" in reply.body["detail"]) == (409, True)

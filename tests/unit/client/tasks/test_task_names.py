@@ -7,12 +7,10 @@ import asyncio
 import msgspec
 import pytest
 
-from support.fixtures import set_release
+from support.old_states import upgraded
 from timeball.client import Every, InvalidRequest, NewJob, Retry, Worker, task
-from timeball.client.errors import Conflict
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.api.parsing.tasks import MAX_TASKS_PER_QUEUE
-from timeball.cluster.state.schema import feature_levels
 
 ONCE = Retry(max_attempts=1)
 
@@ -125,18 +123,15 @@ async def test_task_names_per_queue_are_limited_without_rejecting_a_payload(clus
     await client.create(queue="other", task="another")
 
 
-async def test_tasks_run_below_feature_level_4_and_their_keys_survive_the_upgrade(cluster):
-    client = cluster.client()
-    set_release(cluster, feature_levels.TASKS - 1)
-    keyed = old.with_options(idempotency_key="k")
-    first = await keyed.submit(client)
-    with pytest.raises(Conflict, match="level 4"):
-        await client.create(task="resize")
-    async with Worker(client, tasks=[old]):
-        view = await client.wait(first.execution_id)
-    assert (view.task, view.result) == ("", "old")
-    set_release(cluster, feature_levels.TASKS)
-    assert (await keyed.submit(client)).job_id == first.job_id
+async def test_call_from_before_task_names_runs_and_keeps_its_idempotency_key():
+    """At level 3, `old` was submitted with the key "k"."""
+    async with upgraded("keyed-call-without-task") as cluster:
+        client = cluster.client()
+        (first,) = await listed(client.jobs())
+        repeat = await old.with_options(idempotency_key="k").submit(client)
+        async with Worker(client, tasks=[old]):
+            view = await client.wait(repeat.execution_id)
+    assert (repeat.job_id, view.task, view.result) == (first.job_id, "", "old")
 
 
 async def test_workers_are_listed_with_what_they_run_until_they_stop(cluster):

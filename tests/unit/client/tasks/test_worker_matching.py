@@ -21,7 +21,6 @@ from timeball.client import (
 )
 from timeball.client.testing import VirtualCluster
 from timeball.client.worker.hosting.hosted_worker import HostedWorker
-from timeball.cluster.state.schema.feature_levels import JOB_APPS
 
 SECOND, MINUTE = timedelta(seconds=1), timedelta(minutes=1)
 
@@ -143,11 +142,9 @@ async def test_app_changes_neither_the_payload_nor_what_an_idempotency_key_compa
     assert repeat.id == flow.id
 
 
-@pytest.mark.parametrize("level", [JOB_APPS - 1, JOB_APPS])
 @virtual
-async def test_enqueue_of_an_earlier_release_may_be_repeated_with_its_app(level):
+async def test_enqueue_without_an_app_may_be_repeated_with_its_app():
     nodes = AuthNodes()
-    nodes.levels = {"a": level}
     client = (await nodes.start()).client()
     for options in (
         {"request_id": "a"},

@@ -13,7 +13,6 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from support.fixtures import set_release
 from support.tasks.logging_handlers import log, log_and_end
 from timeball.client import Failure, Retry, Success, Worker
 from timeball.client.cli import main
@@ -22,7 +21,6 @@ from timeball.client.runners.command import CommandRunner
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.sizes import KEPT_RECORD
-from timeball.cluster.state.schema import feature_levels
 
 ONCE = Retry(max_attempts=1)
 
@@ -173,13 +171,6 @@ async def test_a_command_keeps_its_output_whatever_the_outcome(cluster, command,
 
     (attempt,) = await run(cluster.client(), handler, [None], keep_logs="none")
     assert (attempt.outcome, attempt.output) == (outcome, output)
-
-
-async def test_report_is_accepted_without_its_output_below_feature_level_4(cluster):
-    set_release(cluster, feature_levels.ATTEMPT_OUTPUT - 1)
-    payloads = [("a", "fail"), ("b", "succeed")]
-    attempts = await run(cluster.client(), log_and_end, payloads, keep_logs="all")
-    assert [(one.outcome, one.output) for one in attempts] == [("failed", ""), ("succeeded", "")]
 
 
 async def test_the_state_keeps_five_bounded_outputs_and_charges_retention_for_them(cluster):

@@ -179,20 +179,6 @@ async def test_stopped_node_sends_no_more_withdrawals(leader: Leader) -> None:
     assert leader.batches == [["first"]]
 
 
-async def test_withdrawal_is_repeated_without_forward_ids_for_a_leader_that_rejects_them() -> None:
-    sent = []
-
-    async def older_leader(request: Request) -> Response:
-        sent.append(body := msgspec.msgpack.decode(request.body))
-        return Response(status=400) if "forward_ids" in body else DONE
-
-    pending = Withdrawals(older_leader)
-    pending.add("r", forward_id="f")
-    await run_loop()
-    assert sent == [{"request_ids": ["r"], "forward_ids": ["f"]}, {"request_ids": ["r"]}]
-    assert not pending
-
-
 async def test_withdrawal_needs_a_forward_id_for_every_claim_or_for_none(api: Any) -> None:
     reply = await api.request("POST", PATH, {"request_ids": ["a", "b"], "forward_ids": ["f"]})
     assert (reply.status, reply.field) == (400, "forward_ids")

@@ -5,23 +5,11 @@ import pytest
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import RetryPolicy
-from timeball.cluster.state.schema.operations import (
-    BackfillJob,
-    Change,
-    Idempotent,
-    RaiseLevel,
-    UpdateJob,
-)
+from timeball.cluster.state.schema.operations import BackfillJob, Change, RaiseLevel, UpdateJob
 
 HOURLY = {"type": "every", "interval_ms": 3_600_000}
 MINUTELY = {"type": "cron", "expression": "* * * * *"}
 MARK = "Timeball-Idempotent"
-
-
-@pytest.fixture
-def api(api):
-    api.log.apply(RaiseLevel(1, feature_levels.RECEIPTS))
-    return api
 
 
 def dead_letters(log, count):
@@ -111,7 +99,6 @@ async def test_repeated_admin_write_has_no_effect_and_gets_the_first_response(ap
 
 
 async def test_repeated_skip_leaves_out_one_run(api):
-    api.log.apply(RaiseLevel(feature_levels.RECEIPTS, feature_levels.SKIP_NEXT))
     job = f"/v1/jobs/{await api.create(HOURLY)}"
     for _ in range(2):
         await send(api, ("POST", f"{job}/skip", None, {}))
@@ -119,7 +106,6 @@ async def test_repeated_skip_leaves_out_one_run(api):
 
 
 async def test_repeated_unskip_does_not_undo_a_later_skip(api):
-    api.log.apply(RaiseLevel(feature_levels.RECEIPTS, feature_levels.EXACT_SKIPS))
     job = f"/v1/jobs/{await api.create(HOURLY)}"
     await send(api, ("POST", f"{job}/unskip", None, {}))
     await api.request("POST", f"{job}/skip")
@@ -128,7 +114,6 @@ async def test_repeated_unskip_does_not_undo_a_later_skip(api):
 
 
 async def test_repeated_drain_of_a_version_does_not_undo_a_later_resume(api):
-    api.log.apply(RaiseLevel(feature_levels.RECEIPTS, feature_levels.PINNED_RUNS))
     all_writes = await writes(api)
     first = await send(api, all_writes["drain version"])
     await send(api, all_writes["resume version"], "r2")
@@ -222,7 +207,7 @@ async def test_lagging_leader_checks_for_a_receipt_before_rejecting_a_repeated_w
     await send(api, all_writes["cancel"], "r2")
     current = list(machine.dump())
     machine.load(list(StateMachine().dump()))
-    api.log.apply(RaiseLevel(1, feature_levels.RECEIPTS))
+    api.log.apply(RaiseLevel(1, feature_levels.SUPPORTED_LEVEL))
     reads = []
 
     async def read(_index, *, strong):
@@ -255,9 +240,10 @@ async def test_backfill_is_replanned_under_the_same_request_id_after_a_job_edit(
     write = (await writes(api))["backfill"]
 
     def edit(operation):
-        assert isinstance(operation.operation, BackfillJob)
+        backfill = operation.operation.operation  # within `Idempotent` and `Audited`
+        assert isinstance(backfill, BackfillJob)
         api.before = lambda _: None
-        api.log.apply(UpdateJob(operation.operation.job, 0, Change(priority=1)))
+        api.log.apply(UpdateJob(backfill.job, 0, Change(priority=1)))
 
     api.before = edit
     assert (await send(api, write)).body["created"]
@@ -285,13 +271,6 @@ async def test_request_receipts_are_evicted_by_count_and_by_age(api):
     log.pass_ms(1_000)
     log.apply()
     assert len(log.machine._store.receipts) == 0
-
-
-async def test_below_feature_level_2_admin_writes_are_not_deduplicated(api):
-    api.log.machine.load(list(StateMachine().dump()))
-    reply = await send(api, ("POST", "/v1/queues/q/pause", None, {}))
-    assert (reply.status, MARK in reply.headers) == (200, False)
-    assert not isinstance(api.proposed[-1], Idempotent)
 
 
 async def test_repeated_trigger_reports_that_its_run_was_skipped(api):

@@ -88,7 +88,7 @@ async def test_conflict_error_names_the_job_or_queue(api):
     ended = await api.create({"type": "cron", "expression": "@daily"})
     await api.request("DELETE", f"/v1/jobs/{ended}")
     for name, reply in [
-        (f"job {once}", await api.request("POST", f"/v1/jobs/{once}/pause")),
+        (f"job {once}", await api.request("POST", f"/v1/jobs/{once}/trigger")),
         (f"job {once}", await api.request("PATCH", f"/v1/jobs/{once}", {}, if_match='"9"')),
         (f"job {ended}", await api.request("POST", f"/v1/jobs/{ended}/trigger")),
         ("queue 'mail'", await api.request("PATCH", "/v1/queues/mail", {}, if_match='"9"')),

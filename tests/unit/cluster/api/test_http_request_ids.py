@@ -6,8 +6,6 @@ import pytest
 
 from timeball.client.errors import KeyReused
 from timeball.client.testing import VirtualCluster
-from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
-from timeball.cluster.state.schema.operations import RaiseLevel
 
 BATCH = {"jobs": [{}]}
 BAD = ["", "x" * 65, "a\x7fb", "\udc80"]
@@ -39,11 +37,6 @@ async def test_request_id_in_the_body_overrides_the_header(api) -> None:
     assert other.body["results"][0]["job_id"] != first.body["results"][0]["job_id"]
 
 
-@pytest.fixture
-def latest(api):
-    api.log.apply(RaiseLevel(1, SUPPORTED_LEVEL))
-
-
 JOB = {"queue": "a", "payload": {"x": 1, "y": 2}}
 
 
@@ -59,7 +52,6 @@ JOB = {"queue": "a", "payload": {"x": 1, "y": 2}}
         {"idempotency_key": "k"},
     ],
 )
-@pytest.mark.usefixtures("latest")
 async def test_request_id_reused_for_another_job_gets_422_naming_the_first_job(api, other) -> None:
     first = await api.request("POST", "/v1/jobs", JOB, timeball_request_id="r")
     for target, body in (("/v1/jobs", JOB | other), ("/v1/jobs/batch", {"jobs": [JOB | other]})):
@@ -69,7 +61,6 @@ async def test_request_id_reused_for_another_job_gets_422_naming_the_first_job(a
     assert api.log.machine.counters.created == 1
 
 
-@pytest.mark.usefixtures("latest")
 async def test_repeated_create_may_differ_in_format_key_order_trace_context_and_time(api) -> None:
     schedule = {"type": "every", "interval_ms": 1_000}
     job = {"payload": {"task": "t", "args": {"x": 1, "y": 2}, "headers": {"traceparent": "1"}}}
@@ -83,7 +74,6 @@ async def test_repeated_create_may_differ_in_format_key_order_trace_context_and_
     assert (again.status, again.body["job_id"]) == (200, first.body["job_id"])
 
 
-@pytest.mark.usefixtures("latest")
 async def test_no_part_of_a_batch_with_a_reused_request_id_is_created(api) -> None:
     await api.request("POST", "/v1/jobs/batch", BATCH, timeball_request_id="r")
     several_parts = {"jobs": [{"payload": "x" * 60_000}] * 10}
@@ -92,14 +82,12 @@ async def test_no_part_of_a_batch_with_a_reused_request_id_is_created(api) -> No
     assert api.log.machine.counters.created == 1
 
 
-@pytest.mark.usefixtures("latest")
 async def test_reused_idempotency_key_gets_422_naming_the_first_job(api) -> None:
     first = await api.request("POST", "/v1/jobs", JOB, idempotency_key="k")
     reply = await api.request("POST", "/v1/jobs", {}, idempotency_key="k")
     assert (reply.status, reply.body.get("job_id")) == (422, first.body["job_id"])
 
 
-@pytest.mark.usefixtures("latest")
 async def test_request_checksum_is_stable_across_releases(api) -> None:
     """If it changed, a repeat that reaches an upgraded leader would be refused."""
     job = JOB | {

@@ -12,7 +12,6 @@ from timeball.cluster.state.schema import definitions, feature_levels, operation
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy
 
-LEVEL = feature_levels.SHARED_SETTINGS
 TASK = Options(task="send", tags=("a",), requires=("gpu",))
 DEBOUNCED = Options(debounce=definitions.Debounce(b"digest", 500))
 
@@ -24,7 +23,7 @@ def batch(*settings):
 
 def applied(operation):
     log = Log()
-    log.apply(operations.RaiseLevel(feature_levels.FIRST_LEVEL, LEVEL))
+    log.apply(operations.RaiseLevel(feature_levels.FIRST_LEVEL, feature_levels.SUPPORTED_LEVEL))
     (result,) = log.apply(operation)
     statuses = [one.status for one in result.jobs]
     return statuses, list(log.machine.dump()), log.machine.memory.used
@@ -42,19 +41,16 @@ def applied(operation):
 )
 def test_settings_that_are_logged_once_give_the_same_state(settings, last_status):
     each = batch(*[settings] * 50)
-    once = sharing_settings(each, LEVEL)
+    once = sharing_settings(each)
     assert len(operations.encode_operation(once)) < len(operations.encode_operation(each)) * 0.7
-    assert once.required_level() == LEVEL
     assert applied(once) == applied(each)
     assert applied(once)[0][-1] is last_status
 
 
-def test_settings_stay_with_each_job_if_one_differs_or_a_node_is_older():
-    same = batch(*[(None, TASK)] * 3)
-    assert sharing_settings(same, LEVEL - 1) == same
+def test_settings_stay_with_each_job_if_one_differs():
     for last in [(None, None), (RetryPolicy(2), TASK), (None, replace(TASK, task="other"))]:
         mixed = batch((None, TASK), (None, TASK), last)
-        assert sharing_settings(mixed, LEVEL) == mixed
+        assert sharing_settings(mixed) == mixed
 
 
 def test_invalid_settings_refuse_only_their_own_jobs():
@@ -79,7 +75,7 @@ async def test_each_job_of_a_batch_is_parsed_as_if_it_were_alone(tmp_path):
     jobs += [first, debounced, replace(debounced, payload=call | {"args": {"to": 2}})]
     async with HistoryNodes(tmp_path, keep=99) as nodes:
         client, state = nodes.client(), nodes.nodes["a"].group.state
-        await nodes.wait(lambda: state.level >= LEVEL)
+        await nodes.wait(lambda: state.level >= feature_levels.SUPPORTED_LEVEL)
 
         def settings(created):
             return [(job.retry, job.options) for job in (state.job(int(c.job_id)) for c in created)]

@@ -30,10 +30,8 @@ async def test_queue_archive_limits_can_be_set_applied_and_reset():
             await client.update_queue("brief", archive_keep_ms=7)
 
 
-def test_queue_archive_limits_need_feature_level_4_and_survive_a_snapshot(log):
+def test_queue_archive_limits_survive_a_snapshot(log):
     operation = ConfigureQueue("mail", -1, QueueChange(archive_keep_ms=5_000))
-    assert operation.required_level() == 4
-    assert ConfigureQueue("mail", -1, QueueChange("paused")).required_level() == 1
     log.apply(RaiseLevel(1, feature_levels.ARCHIVE_LIMITS))
     log.apply(operation)
     copy = StateMachine()

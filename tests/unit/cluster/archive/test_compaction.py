@@ -11,7 +11,7 @@ import pytest
 
 from support.archive.nodes import DAY_MS, ArchiveNodes
 from support.raft_harness import virtual
-from timeball.client import Conflict, NotFound, Retry
+from timeball.client import NotFound, Retry
 from timeball.client.messages import NewStep
 from timeball.cluster.archive.storage import database, scrubber
 from timeball.cluster.state.schema.operations import CancelJobs
@@ -75,15 +75,6 @@ async def test_purged_letter_leaves_the_disk_of_an_idle_node_at_the_interval(his
     assert files_with(nodes, "a")
     await asyncio.sleep(25)
     assert files_with(nodes, "a") == []
-
-
-@virtual
-async def test_compaction_is_refused_until_every_node_is_upgraded(history_nodes):
-    nodes = history_nodes("ab")
-    nodes.levels["b"] = 17
-    client = await nodes.ready()
-    with pytest.raises(Conflict, match="compacting needs feature level 18"):
-        await client.compact()
 
 
 @pytest.mark.parametrize("error", [None, "E"])

@@ -5,19 +5,18 @@ import asyncio
 import pytest
 
 from support.archive.durable_runs import Run
+from support.old_states import upgraded
 from support.raft_harness import virtual
 from timeball.client import Every, NewJob, Retry
 from timeball.client.messages import NewStep
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
 ONCE = Retry(1)
 SHORT_S, LONG_S = 2, 30
 
 
-async def started(history_nodes, level=SUPPORTED_LEVEL):
+async def started(history_nodes):
     nodes = history_nodes(keep=100)
-    nodes.levels["a"] = level
     client = await nodes.ready()
     await client.update_queue("short", archive_keep_ms=SHORT_S * 1_000)
     await client.update_queue("long", archive_keep_ms=LONG_S * 1_000)
@@ -72,15 +71,15 @@ async def test_a_workflow_whose_second_step_has_died_can_be_retried(history_node
 
 
 @pytest.mark.parametrize("queues", [("long", "short"), ("short", "short", "plain")], ids="-".join)
-@pytest.mark.parametrize(("level", "stays"), [(19, True), (SUPPORTED_LEVEL, False)])
 @virtual
-async def test_a_failed_step_expires_by_its_own_queue(history_nodes, queues, level, stays):
-    nodes, client = await started(history_nodes, level)
+async def test_a_failed_step_expires_by_its_own_queue(history_nodes, queues):
+    nodes, client = await started(history_nodes)
     await client.create_workflow(chain(queues))
     await nodes.finish(queue=queues[0])
     dead = await pay_and_die(client)
     state = await compact_after(nodes, SHORT_S)
-    assert bool(state.workflows.by_id) == nodes.in_memory(dead) == stays
+    assert not state.workflows.by_id
+    assert not nodes.in_memory(dead)
 
 
 @pytest.mark.parametrize("failure", [{"retry": ONCE}, {"deadline_ms": 500}], ids=["dead", "late"])
@@ -186,25 +185,18 @@ async def test_a_result_stays_for_a_dead_letter_that_waits_for_it(history_nodes)
 
 @pytest.mark.parametrize(("level", "kept"), [(17, 2), (18, 0)], ids=["0.19", "0.20"])
 @pytest.mark.parametrize("later_ms", [1_000, 1_500], ids=["the same again", "another"])
-@virtual
-async def test_only_a_limit_from_0_20_on_deletes_dead_letters(history_nodes, level, kept, later_ms):
-    nodes = history_nodes(keep=100)
-    nodes.levels["a"] = level
-    client = await nodes.ready()
-    await client.update_queue("mail", archive_keep_ms=1_000)
-    await client.create_workflow({"a": NewStep(queue="mail", retry=ONCE)})
-    await nodes.finish(error="E")
-    await nodes.run(error="E")
-    [succeeded] = await nodes.run()
-    del nodes.levels["a"]
-    await nodes.restart()
-    await client.update_queue("mail", max_concurrency=3)
-    await compact_after(nodes, 1)
-    await nodes.restart()  # from the snapshot
-    state = await compact_after(nodes, 1)
-    assert (len(state.dead), bool(state.workflows.by_id)) == (kept, bool(kept))
-    assert not nodes.in_memory(succeeded)
+async def test_only_a_limit_from_0_20_on_deletes_dead_letters(level, kept, later_ms):
+    """The queue's limit is one second. A job has succeeded, and a job and a step have died."""
+    async with upgraded(f"age-limit-of-level-{level}") as cluster:
+        client, state = cluster.client(), cluster._node.group.state
+        await client.update_queue("mail", max_concurrency=3)
+        state.load(list(state.dump()))
+        await cluster.advance(seconds=3)
+        await client.compact()
+        assert (len(state.dead), bool(state.workflows.by_id)) == (kept, bool(kept))
+        assert len(state.oldest_finished(3)) == kept, "the success has left"
 
-    await client.update_queue("mail", archive_keep_ms=later_ms)
-    state = await compact_after(nodes, 1)
-    assert len(state.dead) == len(state.workflows.by_id) == 0
+        await client.update_queue("mail", archive_keep_ms=later_ms)
+        await cluster.advance(seconds=3)
+        await client.compact()
+        assert len(state.dead) == len(state.workflows.by_id) == 0

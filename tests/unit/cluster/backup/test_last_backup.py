@@ -6,9 +6,6 @@ import pytest
 
 from support.auth_nodes import ADMIN, AuthNodes, read_stream
 from support.raft_harness import virtual
-from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.state.schema.api_keys import ApiKey
-from timeball.cluster.state.schema.operations import CreateApiKey
 
 CONFIRM = "/v1/cluster/backup/confirm"
 
@@ -54,8 +51,3 @@ async def test_backup_key_is_audited_on_a_follower_and_records_no_other_action()
     assert [one["action"] for one in entries] == ["confirmBackup", "takeBackup"]
     reader = await nodes.create_key("reader", "read")
     assert (await nodes.ask(reader, "GET", "/v1/audit?actor=nightly")).body["entries"] == []
-
-
-def test_older_nodes_never_get_a_key_with_the_role_backup():
-    create = CreateApiKey(ApiKey("nightly", bytes(32), ("read", "backup")))
-    assert create.required_level() == feature_levels.BACKUP_ROLE

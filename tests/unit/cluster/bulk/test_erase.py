@@ -461,14 +461,6 @@ async def test_erase_refuses_bad_input_and_keys_that_are_no_admins(history_nodes
     assert (await client.execution(ended)).state == "succeeded"
 
 
-@virtual
-async def test_erase_is_refused_until_every_node_is_upgraded(history_nodes):
-    nodes = history_nodes("ab")
-    nodes.levels["b"] = 17
-    with pytest.raises(Conflict, match="18"):
-        await (await nodes.ready()).erase_jobs(queue="mail")
-
-
 @pytest.mark.parametrize("by", [BY_NAME, {"tag": NAME}], ids=["step", "tag"])
 async def test_erase_finds_the_record_of_a_schedule_whose_history_has_expired(by):
     async with VirtualCluster() as cluster:

@@ -1,4 +1,4 @@
-"""Reactions on whole nodes: API keys, feature levels, and a failover amid a bulk cancel."""
+"""Reactions on whole nodes: API keys, and a failover amid a bulk cancel."""
 
 import asyncio
 from collections import Counter
@@ -7,19 +7,16 @@ import pytest
 
 from support.auth_nodes import AuthNodes
 from support.raft_harness import virtual
-from timeball.client import Conflict, NewJob, Overloaded, PermissionDenied, Reaction
-from timeball.cluster.state.schema import feature_levels
+from timeball.client import NewJob, Overloaded, PermissionDenied, Reaction
 from timeball.cluster.state.schema import operations as op
 
 CALL = {"task": "export", "args": {}}
 
 
-async def started(names="a", **levels):
+async def started(names="a"):
     nodes = AuthNodes(names)
-    nodes.levels = levels
     await nodes.start()
-    state = (await nodes.serving()).group.state
-    await nodes.wait(lambda: state.level == min([*levels.values(), feature_levels.SUPPORTED_LEVEL]))
+    await nodes.serving()
     return nodes
 
 
@@ -38,13 +35,6 @@ async def test_limited_key_needs_the_queue_of_the_reaction():
     with pytest.raises(PermissionDenied, match=r"on_end\.queue"):
         await client.rerun(job.job_id)
     assert (await nodes.serving()).group.state.queues["other"].scheduled == 1
-
-
-@virtual
-async def test_option_is_refused_while_a_node_is_older():
-    nodes = await started("abc", c=feature_levels.REACTIONS - 1)
-    with pytest.raises(Conflict, match="`on_end`"):
-        await nodes.client().create(payload=CALL, on_end=Reaction("ended"))
 
 
 @virtual

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from support.sim.checks.sizes import sizes_add_up
 from support.workflows.state_driver import Driver, steps
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.definitions import Debounce, KeyRule, Options, RetryPolicy
@@ -198,9 +197,3 @@ def test_state_refuses_debounce_where_it_cannot_apply(state):
         assert state.submit(**fields).status is CreateStatus.INVALID
     graph = state.upload(steps("a", a={"options": OPTIONS}))
     assert state.apply(op.CreateWorkflow(graph)).status is ChangeStatus.INVALID
-
-
-def test_debounced_jobs_and_follow_ups_need_their_feature_level():
-    follow_up = op.SucceedWithFollowUps(op.Success(1, 1, 1, b""), [JOB])
-    assert follow_up.required_level() == feature_levels.DEBOUNCE
-    assert op.CreateJobs("", [JOB]).required_level() == feature_levels.DEBOUNCE

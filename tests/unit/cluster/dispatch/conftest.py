@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
+from support.fixtures import start_at_newest_level
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.dispatcher import ClaimRequest, Dispatcher
 from timeball.cluster.dispatch.interfaces import Instruments
@@ -207,6 +208,7 @@ class World:
         self.timers = VirtualTimers()
         self.wall_offset_ms = EPOCH_MS - self.timers.now_ms
         self.state = OpenMachine()
+        start_at_newest_level(self.state)
         self.commit = InstantCommit(self)
         self.seen = Recorder()
         self.dispatcher = self._new_dispatcher()

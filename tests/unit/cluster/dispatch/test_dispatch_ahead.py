@@ -13,12 +13,10 @@ from timeball.cluster.raft.errors import OutcomeUnknown, Overloaded
 from timeball.cluster.state.model.records import ExecutionState, Outcome
 from timeball.cluster.state.schema.bounds import MAX_LOOKAHEAD_MS
 from timeball.cluster.state.schema.definitions import Options
-from timeball.cluster.state.schema.feature_levels import PAUSED_EXECUTIONS
 from timeball.cluster.state.schema.operations import (
     Claim,
     ConfigureQueue,
     NewJob,
-    RaiseLevel,
     SetPaused,
     Succeed,
     Success,
@@ -474,7 +472,6 @@ async def test_job_cancelled_after_lease_ahead_is_not_delivered(world):
 
 
 async def test_job_paused_after_lease_ahead_is_not_delivered(world):
-    await world.write(RaiseLevel(world.state.level, PAUSED_EXECUTIONS))
     hold, first, second = await leased_ahead(world)
     await world.write(SetPaused(*hold, True))
     await world.pass_ms(10)

@@ -3,7 +3,6 @@
 import pytest
 
 from timeball.cluster.state.model.records import ExecutionState
-from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.definitions import Batch, NewJob, Options
 from timeball.cluster.state.schema.named_limits import LimitUse
@@ -22,12 +21,6 @@ OPTIONS = {
     "limit": Options(limits=(LimitUse("api"),)),
     "batch": Options(task="t", batch=Batch(2, 10)),
 }
-
-
-@pytest.fixture
-async def world(world):
-    await world.write(op.RaiseLevel(world.state.level, feature_levels.SUPPORTED_LEVEL))
-    return world
 
 
 def holds_of(claim):

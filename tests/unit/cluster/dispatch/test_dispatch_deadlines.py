@@ -1,16 +1,8 @@
 """The leader cancels executions at their deadlines, and offers no paused one to a claim."""
 
-import pytest
-
 from timeball.cluster.raft.errors import Overloaded
 from timeball.cluster.state.schema.definitions import Options
-from timeball.cluster.state.schema.feature_levels import DEADLINES
-from timeball.cluster.state.schema.operations import RaiseLevel, SetPaused
-
-
-@pytest.fixture(autouse=True)
-async def _level(world):
-    await world.write(RaiseLevel(1, DEADLINES))
+from timeball.cluster.state.schema.operations import SetPaused
 
 
 async def limited(world, ms):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.definitions import Batch, NewJob, Options
 from timeball.cluster.state.schema.durable import CheckpointKind, CheckpointWrite, Suspension
@@ -13,12 +12,6 @@ from timeball.cluster.state.schema.named_limits import LimitUse
 from timeball.cluster.state.schema.settings import QueueChange
 
 JOB = NewJob("q", b"\xc0")
-
-
-@pytest.fixture
-async def world(world):
-    await world.write(op.RaiseLevel(world.state.level, feature_levels.SUPPORTED_LEVEL))
-    return world
 
 
 async def waiting(world, **fields):
@@ -46,13 +39,6 @@ async def test_a_new_job_is_leased_in_the_entry_that_creates_it(world):
     assert (entries, lease.execution.job.id) == (1, result.jobs[0].job)
     await world.pass_ms(10_100)
     assert world.seen.expired == 1
-
-
-async def test_an_older_feature_level_gets_no_early_claim(world):
-    world.state._store.level = feature_levels.EARLY_CLAIMS - 1
-    claim = await waiting(world)
-    assert (await submit(world, create()))[1] == 2
-    assert len(claim.result()) == 1
 
 
 async def test_a_child_and_then_its_parent_are_leased_without_entries_of_their_own(world):

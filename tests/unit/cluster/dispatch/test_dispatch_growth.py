@@ -1,8 +1,7 @@
 """Dispatch with many queues, offers, sets of requirements and keys."""
 
 from timeball.cluster.state.schema.definitions import Options
-from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SUPPORTED_LEVEL
-from timeball.cluster.state.schema.operations import Claim, ConfigureQueue, NewJob, RaiseLevel
+from timeball.cluster.state.schema.operations import Claim, ConfigureQueue, NewJob
 from timeball.cluster.state.schema.settings import QueueChange
 
 
@@ -31,7 +30,6 @@ async def test_jobs_with_the_same_requirements_reach_every_waiting_capable_claim
 
 
 async def test_claims_that_match_many_requirement_sets_are_spread_over_entries(world):
-    await world.write(RaiseLevel(FIRST_LEVEL, SUPPORTED_LEVEL))  # which allows 1,000 sets
     tags = [f"t{bit}" for bit in range(10)]
     sets = [tuple(tag for bit, tag in enumerate(tags) if n >> bit & 1) for n in range(1, 1_000)]
     # Claims that differ only in tags that no job requires would share one search.

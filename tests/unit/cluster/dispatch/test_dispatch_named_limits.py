@@ -12,16 +12,10 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.definitions import Batch, Every, Options, Timetable
 from timeball.cluster.state.schema.durable import CheckpointKind, CheckpointWrite, Suspension
-from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SUPPORTED_LEVEL
 from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
 from timeball.cluster.state.schema.settings import QueueChange, RateLimit
 
 TEN_A_SECOND = RateLimit(10, 1_000, 0)
-
-
-@pytest.fixture(autouse=True)
-async def _at_the_newest_level(world):
-    await world.write(op.RaiseLevel(FIRST_LEVEL, SUPPORTED_LEVEL))
 
 
 async def declare(world, name="api", places=0, rate=None):

@@ -12,18 +12,12 @@ import pytest
 from support.fair_order import Due, FairOrder
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.definitions import Batch, Options
-from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SUPPORTED_LEVEL
 from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
 from timeball.cluster.state.schema.settings import QueueChange, RateLimit
 
 API = (LimitUse("api"),)
 CUSTOMERS = [f"customer-{number}" for number in range(2, 42)]
 LONG_LEASE_MS = 3_600_000
-
-
-@pytest.fixture(autouse=True)
-async def _at_the_newest_level(world):
-    await world.write(op.RaiseLevel(FIRST_LEVEL, SUPPORTED_LEVEL))
 
 
 async def declare(world, places=0, rate=None, name="api"):

@@ -10,7 +10,6 @@ import pytest
 
 from timeball.cluster.raft.errors import Overloaded
 from timeball.cluster.state.model.records import ExecutionState
-from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy
 from timeball.cluster.state.schema.operations import (
     CancelJobs,
@@ -21,7 +20,6 @@ from timeball.cluster.state.schema.operations import (
     Failure,
     LetThrough,
     NewJob,
-    RaiseLevel,
     Release,
     Succeed,
     Success,
@@ -320,7 +318,6 @@ async def test_rate_limited_queue_wakes_only_when_a_token_is_available(world):
 
 
 async def test_rate_window_survives_a_leader_change(world):
-    await world.write(RaiseLevel(world.state.level, feature_levels.RATE_WINDOWS))
     await configure(world, rate_limit=RateLimit(2, 10_000, 0))
     for _ in range(5):
         await create_in_order(world)
@@ -589,7 +586,6 @@ async def test_random_operations_never_exceed_queue_limits_or_lose_a_wakeup(worl
 
 
 async def test_a_new_leader_starts_no_ordered_job_before_it_has_loaded_the_earlier_ones(world):
-    await world.write(RaiseLevel(world.state.level, feature_levels.SUPPORTED_LEVEL))
     await configure(world, max_concurrency_per_key=1)
     ordered = Options("a", hold_key=True)
     for _ in range(60):
@@ -605,7 +601,6 @@ async def test_a_new_leader_starts_no_ordered_job_before_it_has_loaded_the_earli
 
 
 async def test_a_job_that_comes_due_is_not_leased_ahead_of_an_earlier_one(world):
-    await world.write(RaiseLevel(world.state.level, feature_levels.SUPPORTED_LEVEL))
     await configure(world, max_concurrency_per_key=1)
     first = await world.job(options=Options("a", requires=("gpu",), hold_key=True))
     second = await world.job(options=Options("a", hold_key=True), delay_ms=100)
@@ -617,7 +612,6 @@ async def test_a_job_that_comes_due_is_not_leased_ahead_of_an_earlier_one(world)
 
 
 async def test_a_job_that_waits_at_a_held_key_goes_on_when_it_gets_the_overdraft(world):
-    await world.write(RaiseLevel(world.state.level, feature_levels.SUPPORTED_LEVEL))
     await configure(world, max_concurrency_per_key=1)
     begun = await keyed(world, "a")
     await create_in_order(world, options=Options("a", hold_key=True))

@@ -1,13 +1,11 @@
-"""Reserved leases on the leader: the feature level, and a change of leader."""
+"""Reserved leases and a change of leader."""
 
 from __future__ import annotations
 
 from timeball.cluster.dispatch.dispatcher import ClaimRequest
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import ExecutionState, Outcome
-from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import RetryPolicy
-from timeball.cluster.state.schema.operations import RaiseLevel
 
 
 async def reserve(world, **options):
@@ -26,16 +24,7 @@ def beat(world, lease, *, buffered):
     return world.dispatcher.heartbeat(*lease.name(), None, buffered)
 
 
-async def test_reserved_leases_need_feature_level_2(world):
-    assert not (await reserve(world)).execution.latest.reserved
-    assert not world.dispatcher.allows_prefetch("q")
-    await world.write(RaiseLevel(1, feature_levels.RESERVED_LEASES))
-    assert (await reserve(world)).execution.latest.reserved
-    assert world.dispatcher.allows_prefetch("q")
-
-
 async def test_reserved_lease_survives_a_snapshot_and_a_leader_change(world):
-    await world.write(RaiseLevel(1, feature_levels.RESERVED_LEASES))
     lease = await reserve(world, timeout_ms=1_000, retry=RetryPolicy(1))
     restored = StateMachine()
     restored.load(world.state.dump())

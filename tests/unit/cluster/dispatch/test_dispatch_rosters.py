@@ -1,22 +1,13 @@
 """The leader's rosters: after a failover, with a long backlog, and at the limit of profiles."""
 
-import pytest
-
 from timeball.cluster.dispatch.claims.roster import Profile
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
-from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.definitions import NewJob, Options
 from timeball.cluster.state.schema.worker_profiles import MAX_PROFILES_PER_QUEUE
 from timeball.cluster.state.store import Store
 
 SEND = frozenset({"send"})
-
-
-@pytest.fixture
-async def world(world):
-    await world.write(op.RaiseLevel(world.state.level, feature_levels.SUPPORTED_LEVEL))
-    return world
 
 
 async def describe(world, worker, app, *tags, code="", stays=False):

@@ -11,19 +11,7 @@ from timeball.cluster.state.schema.durable import (
     CheckpointWrite,
     Suspension,
 )
-from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SUPPORTED_LEVEL
-from timeball.cluster.state.schema.operations import (
-    NewJob,
-    RaiseLevel,
-    SendMessage,
-    Suspend,
-    WriteCheckpoints,
-)
-
-
-@pytest.fixture(autouse=True)
-async def _at_the_newest_level(world):
-    await world.write(RaiseLevel(FIRST_LEVEL, SUPPORTED_LEVEL))
+from timeball.cluster.state.schema.operations import NewJob, SendMessage, Suspend, WriteCheckpoints
 
 
 async def claimed_job(world) -> tuple[int, int, int]:

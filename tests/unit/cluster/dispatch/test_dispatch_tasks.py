@@ -9,22 +9,15 @@ import pytest
 from timeball.cluster.dispatch import worker_registry
 from timeball.cluster.dispatch.claims.roster import Profile
 from timeball.cluster.dispatch.worker_registry import LISTED_MS, WorkerRegistry
-from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.operations import (
     Change,
     Claim,
     ConfigureQueue,
     NewJob,
-    RaiseLevel,
     UpdateJob,
 )
 from timeball.cluster.state.schema.settings import QueueChange
-
-
-@pytest.fixture(autouse=True)
-async def _at_level_4(world):
-    await world.write(RaiseLevel(feature_levels.FIRST_LEVEL, feature_levels.TASKS))
 
 
 def job(task, *, key="", requires=(), **rest):

@@ -7,21 +7,12 @@ import asyncio
 import pytest
 
 from timeball.cluster.dispatch.dispatcher import ClaimRequest, may_wait
-from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
-from timeball.cluster.state.schema.operations import (
-    ConfigureQueue,
-    Fail,
-    Failure,
-    RaiseLevel,
-    Succeed,
-    Success,
-)
+from timeball.cluster.state.schema.operations import ConfigureQueue, Fail, Failure, Succeed, Success
 from timeball.cluster.state.schema.settings import QueueChange, RateLimit
 
 
 async def lease(world, *, delay_ms=100, prefetch=True):
     """Lease a new job, and return its id, nominal time and token."""
-    await world.write(RaiseLevel(world.state.level, SUPPORTED_LEVEL))
     hold = await world.job(first_ms=world.wall_ms() + delay_ms)
     request = ClaimRequest(
         queue="q",

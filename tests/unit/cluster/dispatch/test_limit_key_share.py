@@ -5,7 +5,6 @@ import pytest
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.definitions import Options
-from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SUPPORTED_LEVEL
 from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.state.schema.settings import Budget, RateLimit
@@ -16,7 +15,6 @@ DAILY = RateLimit(100, 24 * HOUR_MS, 0)
 
 @pytest.fixture(autouse=True)
 async def _small_cluster(world):
-    await world.write(op.RaiseLevel(FIRST_LEVEL, SUPPORTED_LEVEL))
     await world.write(op.SetBudget(Budget(BUDGET)))
     for name in "daily", "other":
         await world.write(op.DeclareLimit(name, "", Allowance(0, DAILY), None))

@@ -3,15 +3,7 @@
 from __future__ import annotations
 
 from timeball.cluster.state.model.records import ExecutionState
-from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.state.schema import operations as op
-from timeball.cluster.state.schema.durable import (
-    CheckpointKind,
-    CheckpointStatus,
-    CheckpointWrite,
-    Suspension,
-    WriteStatus,
-)
+from timeball.cluster.state.schema.durable import CheckpointKind, CheckpointStatus, WriteStatus
 
 
 def test_a_repeated_write_gets_the_first_hash(driver):
@@ -19,13 +11,6 @@ def test_a_repeated_write_gets_the_first_hash(driver):
     driver.write(run, "pay", call_hash=7)
     assert driver.write(run, "pay", call_hash=8).checkpoint.call_hash == 7
     driver.check()
-
-
-def test_hashes_and_drops_need_their_feature_level():
-    writes = [CheckpointWrite(1, 1, 1, "a", **x) for x in ({"call_hash": 1}, {"drop": ("b",)})]
-    needing = [op.WriteCheckpoints([write]) for write in writes]
-    needing.append(op.Suspend([Suspension(1, 1, 1, drop=("b",))]))
-    assert {each.required_level() for each in needing} == {feature_levels.REPLAY_FACTS}
 
 
 def test_a_dropped_receive_takes_no_message(driver):

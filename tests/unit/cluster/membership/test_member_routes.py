@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from support.auth_nodes import ADMIN, AuthNodes
+from support.auth_nodes import ADMIN
 from support.raft_harness import virtual
 from timeball.client import Success
 from timeball.client.cli import health
@@ -12,7 +12,6 @@ from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.cluster.health.member_list import SETTLE_S
 from timeball.cluster.raft.errors import Removed
 from timeball.cluster.server.exit_codes import EXIT_REMOVED
-from timeball.cluster.state.schema.feature_levels import MEMBERSHIP_CHANGES
 
 
 async def roles(nodes):
@@ -90,17 +89,6 @@ async def test_first_change_does_not_store_a_wildcard_address(growing):
             await nodes.admit("b")
         await nodes.client().move_member("a", raft="a.test:7101")
         await nodes.admit("b")
-
-
-@virtual
-async def test_members_do_not_change_before_every_node_is_upgraded():
-    nodes = AuthNodes("ab")
-    nodes.levels["b"] = MEMBERSHIP_CHANGES - 1
-    await nodes.start()
-    body = {"name": "c", "raft": "c.test:1", "http": "c.test:2"}
-    refused = await nodes.ask(ADMIN, "POST", "/v1/cluster/members", body)
-    assert refused.status == 409
-    assert "upgrade every node" in refused.body["detail"]
 
 
 @virtual

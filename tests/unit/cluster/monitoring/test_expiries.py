@@ -112,15 +112,13 @@ async def test_new_leader_neither_clears_nor_repeats_the_warning_of_a_key():
     assert len((await nodes.client().cluster()).expiries) == 1
 
 
-@pytest.mark.parametrize(("level", "entries"), [(18, 0), (19, 1)])
 @virtual
-async def test_use_of_a_key_is_written_rarely_and_never_for_older_nodes(level, entries):
+async def test_use_of_a_key_is_written_rarely():
     nodes = Company()
-    nodes.levels["a"] = level
     key, state = await (await nodes.start()).key(90), nodes.nodes["a"].group.state
     before = state.applied_index
     await nodes.pass_days(0.2, key, every=0.01)
-    assert state.applied_index - before == entries
+    assert state.applied_index - before == 1
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,6 @@ from timeball.cluster.state.schema.operations import (
     RaiseLevel,
     RevokeApiKey,
     RewindLogTime,
-    encode_entry,
 )
 from timeball.cluster.state.schema.results import ChangeStatus
 
@@ -133,17 +132,6 @@ def test_log_time_rewind_keeps_api_key_revocations_and_expiry_times(log):
     key = log.machine.api_key(digest(1))
     assert (key.created_ms, key.revoked_ms) == (present_ms, present_ms)
     assert key.expires_ms == present_ms + 10**10
-
-
-@pytest.mark.parametrize(
-    "operation",
-    [CreateApiKey(ApiKey("ci", digest(1), ("read",))), RevokeApiKey("ci"), Audited("ci", "act")],
-    ids=lambda operation: type(operation).__name__,
-)
-def test_api_keys_and_admin_events_need_feature_level_3(operation):
-    machine = StateMachine()
-    machine.apply(1, encode_entry(1, [RaiseLevel(1, feature_levels.API_KEYS - 1)]))
-    assert "needs feature level 3" in machine.apply(2, encode_entry(1, [operation])).halt
 
 
 def test_an_admin_action_emits_an_event_only_if_it_changed_something(log):

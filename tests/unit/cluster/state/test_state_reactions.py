@@ -6,7 +6,6 @@ from msgspec.structs import replace
 
 from support.sim.checks.sizes import check_sizes
 from support.workflows.durable_driver import DurableDriver, identity
-from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.create_result import CreateStatus
@@ -114,9 +113,3 @@ def test_reaction_that_could_be_dropped_or_repeat_itself_is_invalid(own):
     options = replace(OPTIONS, on_end=replace(REACTION, options=replace(REACTION.options, **own)))
     result = DurableDriver().apply(op.CreateJobs("", [op.NewJob("q", call(), options=options)]))
     assert result.jobs[0].status is CreateStatus.INVALID
-
-
-def test_option_needs_its_feature_level():
-    machine, create = StateMachine(), op.CreateJobs("", [op.NewJob("q", call(), options=OPTIONS)])
-    machine.apply(1, op.encode_entry(1, [op.RaiseLevel(1, 17)]))
-    assert "needs feature level 18" in machine.apply(2, op.encode_entry(1, [create])).halt

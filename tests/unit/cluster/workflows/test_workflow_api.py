@@ -351,31 +351,6 @@ async def test_new_leader_continues_an_unfinished_release_of_workflow_steps(monk
 
 
 @virtual
-async def test_workflow_below_its_feature_level_gets_an_error_that_says_to_upgrade():
-    cluster = Cluster("abc")
-    cluster.older.add("c")
-    await cluster.start()
-    reply = await cluster.ask(ADMIN, "POST", "/v1/workflows", {"steps": CHAIN})
-    assert (reply.status, "upgrade every node" in reply.body["detail"]) == (409, True)
-    await cluster.admin("POST", "/v1/jobs", {})
-    report = await cluster.report((await cluster.claim())[0], jobs=[{}])
-    assert (report["verdict"], "upgrade every node" in report["refusal"]) == ("stale", True)
-
-
-@virtual
-async def test_debounced_job_or_follow_up_below_its_feature_level_is_refused():
-    cluster = Cluster("abc")
-    cluster.levels["c"] = 5
-    await cluster.start()
-    job = {"debounce": {"key": "k", "delay_ms": 5}}
-    reply = await cluster.ask(ADMIN, "POST", "/v1/jobs", job)
-    assert (reply.status, "at level 5: upgrade every node" in reply.body["detail"]) == (409, True)
-    await cluster.admin("POST", "/v1/jobs", {})
-    report = await cluster.report((await cluster.claim())[0], jobs=[job])
-    assert (report["verdict"], report["refusal"]) == ("stale", reply.body["detail"])
-
-
-@virtual
 async def test_step_result_beyond_the_memory_budget_is_rejected_with_the_cause():
     cluster = await Cluster().start()
     await cluster.create(CHAIN)

@@ -131,18 +131,6 @@ async def test_api_keys_are_listed_in_pages_and_limited_in_number(monkeypatch):
 
 
 @virtual
-async def test_api_key_creation_waits_for_the_upgrade_while_admin_actions_work():
-    nodes = AuthNodes("abc")
-    nodes.older.add("c")
-    await nodes.start()
-    reply = await nodes.ask(ADMIN, "POST", KEYS, READER)
-    assert reply.status == 409
-    assert "upgrade every node" in reply.body["detail"]
-    await nodes.admin("POST", "/v1/queues/mail/pause")
-    await nodes.admin("POST", "/v1/cluster/snapshot")
-
-
-@virtual
 async def test_every_node_reports_admin_actions_with_the_api_key_name():
     nodes = await AuthNodes("abc").start()
     leader = (await nodes.serving()).me.name

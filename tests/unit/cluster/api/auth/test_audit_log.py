@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from support.auth_nodes import ADMIN, HOURLY, PERSON, AuthNodes
 from support.backups import backup_of, restored
 from support.raft_harness import virtual
-from timeball.client.errors import Conflict, IncompleteHistoryWarning
+from timeball.client.errors import IncompleteHistoryWarning
 from timeball.cluster.api.routes import ENDPOINTS
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import feature_levels
@@ -189,16 +189,6 @@ async def test_sensitive_argument_is_revealed_only_with_an_audit_entry():
 
 
 @virtual
-async def test_audit_log_is_refused_below_its_feature_level(monkeypatch):
-    nodes = await AuthNodes().start()
-    monkeypatch.setattr(feature_levels, "AUDIT_LOG", feature_levels.SUPPORTED_LEVEL + 1)
-    await nodes.client().pause_queue("mail")
-    assert not (await nodes.serving()).group.state.audit.entries
-    with pytest.raises(Conflict, match="audit log"):
-        await anext(nodes.client().audit_log())
-
-
-@virtual
 async def test_repair_of_time_is_audited():
     nodes = await AuthNodes().start()
     nodes.set_all(86_400_000)
@@ -239,7 +229,7 @@ async def test_schedule_that_an_outbox_row_puts_or_cancels_is_audited(tmp_path, 
 
 
 @virtual
-async def test_task_and_workflow_that_a_person_starts_are_audited(tmp_path, monkeypatch):
+async def test_task_and_workflow_that_a_person_starts_are_audited(tmp_path):
     nodes = AuthNodes()
     token = nodes.with_person(tmp_path, "submit")
     await nodes.start()
@@ -249,16 +239,10 @@ async def test_task_and_workflow_that_a_person_starts_are_audited(tmp_path, monk
     steps = {"steps": {"a": {"queue": "mail"}}}
     workflow = (await nodes.ask(token, "POST", "/v1/workflows", steps)).body
     await send_rows(nodes, token, {"workflow": steps})
-    by_row, started, ran = found = await entries(nodes, "queue=mail")
+    by_row, started, ran = await entries(nodes, "queue=mail")
     assert (ran["target"], ran["job_ids"], ran["detail"]) == ("bill", [job["job_id"]], "args")
     assert started["target"] == workflow["workflow_id"]
     await nodes.admin("GET", f"/v1/workflows/{by_row['target']}")
-
-    # A node of an earlier release would make other entries of these operations.
-    monkeypatch.setattr(feature_levels, "AUDITED_PEOPLE", feature_levels.SUPPORTED_LEVEL + 1)
-    await nodes.ask(token, "POST", "/v1/workflows", steps)
-    await send_rows(nodes, token, {"workflow": steps})
-    assert await entries(nodes) == found
 
 
 @virtual

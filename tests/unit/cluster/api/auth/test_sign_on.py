@@ -188,15 +188,6 @@ async def test_signing_keys_are_rotated_and_survive_a_broken_file(tmp_path):
     assert not list(keys.problems())
 
 
-@virtual
-async def test_key_with_the_role_operate_needs_feature_level_14():
-    body = {"name": "on-call", "roles": ["operate"]}
-    nodes = AuthNodes()
-    nodes.levels["a"] = 13
-    reply = await (await nodes.start()).ask(ADMIN, "POST", "/v1/apikeys", body)
-    assert "the role operate" in reply.body["detail"]
-
-
 @pytest.mark.parametrize(
     ("old", "new", "keys", "message"),
     [

@@ -6,7 +6,6 @@ import random
 import pytest
 
 from support.archive.durable_runs import Run
-from support.auth_nodes import ADMIN, AuthNodes
 from support.raft_harness import virtual
 from support.sim.checks.sizes import check_sizes
 from timeball.client import Every, NewJob, NotFound, Overloaded, PermissionDenied, Retry
@@ -167,21 +166,6 @@ async def test_a_continuation_is_new_work_for_a_full_queue(history_nodes):
     await client.update_queue("mail", max_bytes=500_000)
     await client.continue_execution(run.id, request_id="r")
     check_sizes(await state_of(nodes))
-
-
-@virtual
-async def test_a_cluster_below_level_14_refuses_waits_and_continuations():
-    nodes = AuthNodes()
-    nodes.levels["a"] = 13
-    await nodes.start()
-    given = (await nodes.admin("POST", "/v1/jobs", {}))["execution_id"]
-    wait = {"execution_id": given, "token": 1, "name": "a", "kind": "call", "awaited_id": given}
-    (result,) = (await nodes.admin("POST", "/v1/executions/checkpoint", {"items": [wait]}))[
-        "results"
-    ]
-    assert "feature level 14" in result["problem"]["detail"]
-    reply = await nodes.ask(ADMIN, "POST", f"/v1/executions/{given}/continue", {})
-    assert (reply.status, "feature level 14" in reply.body["detail"]) == (409, True)
 
 
 @virtual

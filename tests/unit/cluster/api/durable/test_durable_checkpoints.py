@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from support.archive.durable_runs import Run
-from support.auth_nodes import AuthNodes
 from support.raft_harness import virtual
 from timeball.client import NewJob
 from timeball.client.messages import CheckpointWrite, Suspension
@@ -137,23 +136,3 @@ async def test_checkpoints_suspensions_and_messages_are_accepted_during_overload
     }.items():
         assert (await api.request("POST", f"/v1/{path}", body)).status == 200
     assert [one.is_new_work() for one in api.proposed] == [False] * 3
-
-
-@virtual
-async def test_durable_requests_name_the_feature_level_that_they_need():
-    nodes = AuthNodes()
-    nodes.levels["a"] = 6
-    await nodes.start()
-    job = await nodes.admin("POST", "/v1/jobs", {})
-    hold = {"execution_id": job["execution_id"], "token": 1}
-    key = await nodes.create_key("admin", "admin")
-    for path, body in {
-        "executions/checkpoint": {"items": [{**hold, "name": "a"}]},
-        "executions/suspend": {"items": [{**hold, "delay_ms": 1}]},
-        "messages": {"execution_id": job["execution_id"], "name": "a"},
-        f"executions/{job['execution_id']}/end-sleep": {},
-        "dead/replay": {"execution_ids": ["1-1"], "from_checkpoint": "a"},
-    }.items():
-        reply = await nodes.ask(key, "POST", f"/v1/{path}", body)
-        assert reply.status == 409
-        assert "a durable task needs feature level 7" in reply.body["detail"]

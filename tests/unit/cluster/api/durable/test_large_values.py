@@ -10,6 +10,7 @@ import pytest
 from support.archive.durable_runs import Run
 from support.auth_nodes import ADMIN
 from support.raft_harness import virtual
+from support.workflows.durable_driver import DurableDriver
 from timeball.client import Every, Overloaded, TooLarge
 from timeball.client.messages import (
     MAX_PAYLOAD_BYTES,
@@ -21,6 +22,7 @@ from timeball.client.messages import (
 )
 from timeball.cluster.search.arguments import arguments_of, masked_payload
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema.durable import WriteStatus
 from timeball.cluster.state.schema.feature_levels import LARGE_VALUES
 from timeball.cluster.state.snapshot.writer import BYTES_PER_PIECE, CHUNK_HEAD
 
@@ -62,31 +64,6 @@ async def test_one_more_byte_is_refused(history_nodes):
         with pytest.raises(TooLarge, match=f"{MAX_PAYLOAD_BYTES + 1} bytes"):
             await request
     assert (await run.write("c", value=value)).status == 413
-
-
-@virtual
-async def test_cluster_at_a_lower_level_keeps_its_limits_and_asks_for_an_upgrade(history_nodes):
-    nodes = history_nodes("a")
-    client = await nodes.ready()
-    state = nodes.nodes["a"].group.state
-    state.supported_level = state._store.level = LARGE_VALUES - 1
-    fits, value = bytes(SMALL_VALUE_BYTES - 3), bytes(SMALL_VALUE_BYTES)
-    run = await Run.start(client, payload=fits)
-    waiting = await client.create(queue="other")
-    for request in (
-        client.create(queue="mail", payload=value),
-        client.create_workflow({"s": NewStep("step", value)}),
-        client.update_job(waiting.job_id, payload=value),
-        client.send_message(run.id, "m", value),
-        run.complete(value),
-    ):
-        with pytest.raises(TooLarge, match="level 12: upgrade every node"):
-            await request
-    assert "upgrade every node" in (await run.write("c", value=value)).problem.detail
-    assert "upgrade every node" in (await run.suspend(restart=True, value=value)).refusal
-    written = [await run.write(f"c{number}", value=fits) for number in range(64)]
-    assert [one.verdict for one in written] == ["accepted"] * 63 + ["refused"]
-    assert "4 MiB" in written[-1].problem.detail
 
 
 @virtual
@@ -261,3 +238,10 @@ async def test_cluster_that_is_full_of_the_largest_jobs_drains(history_nodes):
         await run.complete(LARGEST)
         assert (await client.execution(run.id)).result == LARGEST
     await client.create(queue="mail", payload=LARGEST)
+
+
+def test_journal_of_a_lower_level_replays_with_the_table_limit_of_its_time():
+    driver = DurableDriver(level=LARGE_VALUES - 1)
+    run, value = driver.submit(), bytes(SMALL_VALUE_BYTES)
+    written = [driver.write(run, f"c{number}", value=value) for number in range(64)]
+    assert [one.status is WriteStatus.STORED for one in written] == [True] * 63 + [False]

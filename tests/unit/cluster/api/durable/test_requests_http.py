@@ -7,7 +7,7 @@ import pytest
 from support.archive.durable_runs import Run
 from support.auth_nodes import ADMIN
 from support.raft_harness import virtual
-from timeball.client import Conflict, NewJob, NotFound, PermissionDenied
+from timeball.client import NewJob, NotFound, PermissionDenied
 
 JOB = NewJob(queue="mail", idempotency_key="ann")
 
@@ -60,17 +60,3 @@ async def test_api_key_sends_starts_and_waits_only_in_its_queues(history_nodes):
     run = await Run.claim(limited, "mine")
     wait = await run.write("wait", "receive", message=f"$reply/{foreign.execution_id}/a")
     assert wait.checkpoint.status == "done"  # as for an execution that does not exist
-
-
-@virtual
-async def test_cluster_below_the_feature_level_refuses_and_stores_nothing(history_nodes):
-    nodes = history_nodes()
-    nodes.levels["a"] = 13
-    client = await nodes.ready()
-    run = await Run.start(client)
-    for call in (client.send_request(run.id, "m"), client.send_or_start(JOB, "m")):
-        with pytest.raises(Conflict, match="level 14"):
-            await call
-    refused = await run.write("a", reply_to="a"), await run.write("b", "receive", message="$close")
-    assert all("level 14" in each.problem.detail for each in refused)
-    assert not (await client.execution(run.id)).unread_messages

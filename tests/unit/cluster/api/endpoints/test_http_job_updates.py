@@ -183,8 +183,6 @@ async def test_changing_a_finished_job_gets_409(api) -> None:
 async def test_changing_an_unknown_job_gets_404(api, job: str) -> None:
     for method, path, body in (
         ("PATCH", "", {"payload": 1}),
-        ("POST", "/pause", None),
-        ("POST", "/resume", None),
         ("POST", "/trigger", None),
         ("POST", "/backfill", {"start": 0, "until": 1}),
         ("GET", "/explain", None),
@@ -286,9 +284,10 @@ async def test_put_by_name_creates_then_updates_then_reports_unchanged(api) -> N
         200, "unchanged", f'"{job}-2"',
     )  # fmt: skip
     named = await api.request("GET", "/v1/jobs/by-name/nightly")
-    assert (named.body["job_id"], named.headers["ETag"]) == (job, f'"{job}-2"')
+    assert named.body["job_id"] == job
+    assert named.headers["ETag"].startswith(f'"{job}-2.')
     assert named.body["timetable"]["name"] == "nightly"
-    assert (await api.request("GET", f"/v1/jobs/{job}")).headers["ETag"] == '"2"'
+    assert (await api.request("GET", f"/v1/jobs/{job}")).headers["ETag"].startswith('"2.')
 
 
 async def test_repeated_puts_do_not_postpone_an_interval_job(api) -> None:

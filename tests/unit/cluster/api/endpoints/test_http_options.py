@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import Options
 
@@ -139,7 +140,8 @@ async def test_put_replaces_all_options_but_cannot_change_the_concurrency_key(
     assert (refused.status, refused.field) == (400, "expires_at")
 
 
-async def test_too_many_distinct_requirement_sets_get_429(api) -> None:
+async def test_too_many_distinct_requirement_sets_get_429(api, monkeypatch) -> None:
+    monkeypatch.setattr(bounds, "MAX_REQUIREMENTS", 256)
     jobs = [{"queue": "q", "requires": [f"host-{number}"]} for number in range(257)]
     results = (await api.request("POST", "/v1/jobs/batch", {"jobs": jobs})).body["results"]
     assert [result["status"] for result in results] == ["created"] * 256 + ["refused"]

@@ -7,6 +7,8 @@ from typing import Any
 import pytest
 
 from timeball.cluster.state.schema.definitions import Options
+from timeball.cluster.state.schema.operations import ConfigureQueue
+from timeball.cluster.state.schema.settings import QueueChange
 
 QUEUE = "/v1/queues/mail"
 DEFAULTS = {
@@ -49,7 +51,8 @@ async def patch(api, body: dict[str, Any], **headers: str):
 
 async def test_unconfigured_queue_shows_default_settings(api) -> None:
     reply = await api.request("GET", QUEUE)
-    assert (reply.status, reply.headers["ETag"]) == (200, '"0"')
+    assert reply.status == 200
+    assert reply.headers["ETag"].startswith('"0.')
     assert reply.body == DEFAULTS
 
 
@@ -71,7 +74,7 @@ async def test_queue_patch_changes_the_given_fields_and_null_removes_a_limit(api
     limit = {"executions": 10, "per_ms": 500}
     reply = await patch(api, {"max_concurrency": 4, "rate_limit": limit})
     assert (reply.status, reply.headers["ETag"]) == (200, '"1"')
-    assert reply.body["rate_limit"] == {**limit, "burst": 10}, "until the level has rate windows"
+    assert reply.body["rate_limit"] == {**limit, "burst": None}
     await patch(api, {"max_concurrency_per_key": 2, "state": "paused"})
     reply = await patch(api, {"max_concurrency": None, "rate_limit": None})
     assert reply.body == {
@@ -120,7 +123,7 @@ async def test_queue_update_with_if_match_succeeds_only_for_the_current_version(
 async def test_queue_update_gets_412_when_a_concurrent_update_commits_first(api) -> None:
     def concurrent_write(_operation: Any) -> None:
         api.before = lambda _operation: None
-        api.log.apply(type(_operation)("mail", -1, _operation.change.__class__("draining")))
+        api.log.apply(ConfigureQueue("mail", -1, QueueChange("draining")))
 
     api.before = concurrent_write
     assert (await patch(api, {"state": "paused"}, if_match='"0"')).status == 412

@@ -9,8 +9,6 @@ import pytest
 from timeball.client import messages
 from timeball.cluster.api.parsing.schedules import parse_schedule
 from timeball.cluster.api.views.schedules import render_timetable
-from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.state.schema.operations import RaiseLevel
 
 DAY_MS = 86_400_000
 DEFAULTS = {
@@ -408,22 +406,13 @@ async def test_repeated_create_gets_the_first_response_after_its_schedule_has_en
 MONTHLY = {"type": "interval", "months": 1, "immediately": True}
 
 
-async def test_interval_is_shown_exactly_beside_the_form_that_older_clients_read(api, log) -> None:
-    log.apply(RaiseLevel(1, feature_levels.INTERVAL_OPTIONS))
+async def test_interval_is_shown_exactly_beside_the_form_that_older_clients_read(api) -> None:
     job = await api.create(MONTHLY)
     nearest = {"type": "every", "interval_ms": 30 * DAY_MS, "anchor": "2025-11-30T05:20:00.000Z"}
     for path in (f"/v1/jobs/{job}", f"/v1/jobs/{job}/explain"):
         body = (await api.request("GET", path)).body
         assert body["schedule"] == nearest | DEFAULTS
         assert body["exact_schedule"].items() >= MONTHLY.items()
-
-
-async def test_interval_is_refused_until_every_node_can_store_it(api) -> None:
-    job = await api.create(cron("@daily"))
-    for method, path in (("POST", "/v1/jobs"), ("PATCH", f"/v1/jobs/{job}")):
-        reply = await api.request(method, path, {"schedule": MONTHLY})
-        assert reply.status == 409
-        assert "`after_end` or `immediately` needs feature level 18" in reply.body["detail"]
 
 
 async def test_option_of_an_interval_on_a_plain_one_names_the_type(api) -> None:
