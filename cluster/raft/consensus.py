@@ -338,7 +338,7 @@ class Consensus:
     def send_aside(self, peer: str, data: bytes) -> None:
         """Send bytes to a peer's `on_aside`, over the authenticated connection. They may be lost.
 
-        Nothing is sent to an older release, which would close the connection.
+        Nothing is sent to a peer that has no `on_aside`.
         """
         engine = self._running
         if self._started and engine.halted is None and engine.membership.accepts_asides(peer):

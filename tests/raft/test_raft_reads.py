@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 
-import msgspec
 import pytest
 
 from support.raft_harness import Cluster, Puppet, virtual
@@ -16,13 +15,7 @@ from timeball.cluster.raft.errors import (
     NotLeader,
     TooManyReads,
 )
-from timeball.cluster.raft.transport.messages import (
-    Append,
-    AppendReply,
-    Message,
-    ReadReply,
-    ReadRequest,
-)
+from timeball.cluster.raft.transport.messages import Append, AppendReply, ReadReply, ReadRequest
 
 
 async def serving_puppet(names: str = "abc", **settings: object) -> Puppet:
@@ -372,39 +365,12 @@ async def test_strong_read_without_a_leader_is_rejected_at_once():
 
 
 @virtual
-async def test_leader_of_an_older_release_gets_no_read_index_request():
-    puppet = await following_puppet()
-    say_follow(puppet, prev=(2, 3), commit=2, number=0)
-    puppet.heard()
-    read = puppet.consensus.read(0, strong=True)
-    await puppet.settle()
-    assert isinstance(read.exception(), NotConfirmed)
-    assert not puppet.heard(ReadRequest)
-
-
-@virtual
 async def test_non_leader_does_not_answer_read_index_requests():
     puppet = await following_puppet()
     puppet.say("c", ReadRequest(3, 7))
     puppet.say("c", ReadRequest(2, 7))
     await puppet.settle()
     assert not puppet.heard(ReadReply)
-
-
-def test_raft_messages_are_compatible_with_the_older_release_in_both_directions():
-    class OldReply(msgspec.Struct, array_like=True, tag=6):
-        term: int
-        accepted: bool
-        index: int
-        hint_index: int = 0
-        hint_term: int = 0
-
-    old = msgspec.msgpack.encode([5, 7, 1, 1, 1, [[7, b"x"]]])
-    assert msgspec.msgpack.decode(old, type=Message) == Append(7, 1, 1, 1, [(7, b"x")], 0)
-    old = msgspec.msgpack.encode([6, 7, True, 3, 0, 0])
-    assert msgspec.msgpack.decode(old, type=Message) == AppendReply(7, True, 3)
-    new = msgspec.msgpack.encode(AppendReply(7, True, 3, round=9))
-    assert msgspec.msgpack.decode(new, type=OldReply) == OldReply(7, True, 3)
 
 
 # Minimum-index reads, deadlines and shutdown.

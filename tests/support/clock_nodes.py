@@ -30,10 +30,8 @@ class Nodes(Cluster):
     def __init__(self, names="abc", seed=1, **skews):
         super().__init__(names, seed)
         self.skews = dict.fromkeys(names, 0) | skews
-        self.older = set()
-        """Members that, like release 0.1.0, know no clock probes and no feature level 2."""
         self.levels = {}
-        """The highest feature level of each member that runs another earlier release."""
+        """The highest feature level of each member that runs an earlier release."""
         self.memory = {}
         """The `MemoryPlan` of each member that has one."""
         self.dispatch = DISPATCH
@@ -61,9 +59,6 @@ class Nodes(Cluster):
                 dispatch=self.dispatch,
                 memory=self.memory.get(name, UNLIMITED),
             )
-            if name in self.older:
-                node.group.consensus._clocks, node.group.consensus._level = None, 1
-                node.group.state.supported_level = 1
             if name in self.levels:
                 node.group.consensus._level = node.group.state.supported_level = self.levels[name]
             member.consensus, member.machine = node.group.consensus, node.group.state

@@ -66,7 +66,7 @@ class _Cache:
             # None means that the worker takes any task.
             tasks=task_set(tasks) if tasks else None,
             own_queues=own or _NO_OWN_QUEUES,
-            # A worker before 0.22 omits the field, which differs from sending an empty one.
+            # Another worker may omit the field, which differs from sending an empty one.
             reports_own_queues=own_queues is not msgspec.UNSET,
         )
         size = _BYTES_PER_LIST + len(key[1]) + len(key[2])

@@ -4,7 +4,7 @@
 follows it through the arguments, and parses each value as its `x-python` says.
 
 That pass is needed because JSON Schema's formats and patterns differ from Python's in both
-directions. As a keyword, `x-python` needs no feature level: an older node ignores it.
+directions.
 """
 
 from __future__ import annotations

@@ -137,7 +137,6 @@ class Router:
             allowed.update(methods)
         if allowed:
             raise MethodNotAllowed.among(method, _with_head(allowed))
-        # Not "no route", which clients take for a sign of an older node.
         if (api_start := path.find("/v1/", 1)) > 0 and not path[:api_start].startswith("/v1/"):
             raise NotFound(
                 f"a node's URL has no path: remove {clip(path[:api_start], 200)} from it "

@@ -60,7 +60,7 @@ class Profile(NamedTuple):
 
     @property
     def app_names(self) -> frozenset[str]:
-        """Its apps. A worker of an earlier release names them only in its versions."""
+        """Its apps. A worker may name them only in its versions."""
         return self.apps or frozenset(version.partition("@")[0] for version in self.versions)
 
     @property

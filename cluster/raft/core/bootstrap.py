@@ -85,7 +85,6 @@ class Host(Networked, Protocol):
     level: int
     state_capacity: int
     member_tracker: MemberTracker
-    answers_clock_probes: bool
     on_aside: Callable[[str, bytes], None] | None
     history_caught_up: Callable[[], bool]
 
@@ -272,7 +271,8 @@ class Membership:
     def _introduce(self, *peers: str) -> None:
         engine = self._engine
         own = self._storage.metadata
-        accepts = (engine.answers_clock_probes, engine.on_aside is not None, engine.state_capacity)
+        answers_clock_probes = True
+        accepts = (answers_clock_probes, engine.on_aside is not None, engine.state_capacity)
         committed = engine.member_tracker.committed
         known = (
             own.added_index,

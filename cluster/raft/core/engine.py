@@ -127,7 +127,6 @@ class Engine(PySyncObjAdapter):
         self.cluster_level: Callable[[], int] = lambda: 1
         self.may_promote: Callable[[ClusterMember], bool] = lambda _: True
         """See `Consensus`, for these six."""
-        self.answers_clock_probes = clocks is not None
         self._network = network
         self.loop = loop
         self._observers = observers

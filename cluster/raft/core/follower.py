@@ -133,9 +133,6 @@ class Follower:
         # Readiness and the metrics measure this node's lag by it. The commit index cannot show
         # that lag, because it never passes the entries that this log is known to share.
         engine.known_commit_index = max(engine.known_commit_index, message.commit_index)
-        # A leader of a release without strong reads sends no rounds.
-        # It would close the connection on a read request, so this node must not send it one.
-        engine.read_waiters.leader_answers = message.round > 0
         if engine.space.full:
             # Every log agrees at index 0, so this refusal only says that the node is alive. Silence
             # would make the leader step down if all its followers' disks were full.

@@ -44,7 +44,7 @@ class ReadIndex:
         self._engine = engine
         self._leadership = leadership
         self.number = 1
-        """The latest round. Leaders of earlier releases send no number, which reads as 0."""
+        """The latest round."""
         self._heard: dict[str, int] = {}
         """The highest round that each peer has echoed."""
         self._waiting: dict[str, int] = {}

@@ -72,8 +72,6 @@ class ReadWaiters:
         self._scheduled = False
         self._lowest = float("inf")
         """A lower bound on the index that any confirmed read needs."""
-        self.leader_answers = False
-        """Whether the leader's release supports strong reads."""
 
     @property
     def waiting(self) -> int:
@@ -149,9 +147,6 @@ class ReadWaiters:
             self._on_answer(self._number, engine.commit_index)
         elif engine.leader is None:
             self.lost(engine.settings.no_space_error if engine.space.low else "no leader is known")
-        # Such a release closes the connection on a message that it does not know.
-        elif not self.leader_answers:
-            self.lost("the leader's release does not support strong reads")
         else:
             engine.send(engine.leader, ReadRequest(engine.term, self._number))
 

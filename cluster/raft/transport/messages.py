@@ -83,8 +83,7 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
     # late replies, and counts none of a new one's before its admission.
     incarnation: int = 0
     votes: bool = True
-    # The cluster's level rises only as far as every member supports. A release that lacks this
-    # field supports only the first.
+    # The cluster's level rises only as far as every member supports.
     level: int = 1
     """The highest feature level that the sender's release supports."""
     has_history: bool = True
@@ -123,7 +122,7 @@ class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=9):
 
 
 class ReadRequest(msgspec.Struct, frozen=True, array_like=True, tag=10):
-    """Requests a read index. It is sent only to a leader whose appends carry rounds."""
+    """Requests a read index."""
 
     term: int
     # The reply echoes it, because the index for an earlier request may be too old for this one.
@@ -149,9 +148,9 @@ class Introduction(msgspec.Struct, frozen=True, array_like=True, tag=12):
     standing: MemberStatus
     founders: dict[str, int]
     answers_clock_probes: bool = False
-    """False from release 0.1.0, which closes the connection on a message that it does not know."""
-    # A peer that does not announce this gets no `Aside`, since it may not know that message.
+    """Always true. Release 0.24 sends no probe without it."""
     accepts_asides: bool = False
+    """False from a node without an archive."""
     state_capacity: int = 0
     """The bytes of state that the sender's memory can hold; 0 if unknown."""
     added_index: int = 0

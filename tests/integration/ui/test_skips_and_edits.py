@@ -25,20 +25,3 @@ async def test_skip_is_made_once_moves_with_a_warning_and_is_undone(admin, clien
     await admin.click("Undo skips")
     await admin.shows("parcels no longer skips a run.")
     assert (await client.job(job.job_id, consistency="strong")).timetable.skips == 0
-
-
-async def test_skip_gives_no_time_to_a_cluster_that_is_being_upgraded(admin, client):
-    async def at_level_19(route):
-        response = await route.fetch()
-        await route.fulfill(response=response, json=await response.json() | {"feature_level": 19})
-
-    job = await client.put_job("letters", queue="reports", schedule=Cron("0 9 29 2 *"))
-    await admin.page.route("**/v1/cluster", at_level_19)
-    await admin.go("schedules/letters")
-    await admin.click("Skip next run")
-    async with admin.page.expect_request("**/skip") as request:
-        await admin.click("Skip")
-    assert (await request.value).post_data_json == {}
-    await admin.shows("Skipped a run of letters.")
-    assert (await client.job(job.job_id, consistency="strong")).timetable.skips == 1
-    await admin.page.unroute_all(behavior="ignoreErrors")

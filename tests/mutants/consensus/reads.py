@@ -227,14 +227,6 @@ RULES = (
         ["test_stopping_node_fails_all_waiting_reads"],
     ),
     Mutant(
-        "earlier-release-is-asked",
-        "A leader of a release without strong reads gets no read index request.",
-        f"{READING}::ReadWaiters._send",
-        "elif not self.leader_answers:",
-        "elif False:",
-        ["test_leader_of_an_older_release_gets_no_read_index_request"],
-    ),
-    Mutant(
         "installed-snapshot-answers-nobody",
         "An installed snapshot wakes the reads that wait for an index that it covers.",
         f"{ENGINE}::Engine.install",

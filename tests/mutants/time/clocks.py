@@ -159,14 +159,6 @@ RULES = (
         ["test_leadership_is_not_transferred_to_a_node_with_a_wrong_clock"],
     ),
     Mutant(
-        "older-release-is-probed",
-        "A peer gets probes only if it has announced them.",
-        f"{VOTE}::ClockMonitor.receive",
-        "message.answers_clock_probes",
-        "True",
-        ["test_node_among_older_releases_sends_no_clock_probe_and_ignores_a_clock_jump"],
-    ),
-    Mutant(
         "ready-with-log-time-ahead",
         "A node is not ready while log time is ahead.",
         f"{GROUP}::RaftGroup.ready",

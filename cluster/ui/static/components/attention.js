@@ -1,6 +1,6 @@
 /** Shows what needs attention. The server decides what that is. */
 
-import { ApiError, get, messageOf } from "../lib/api.js";
+import { get, messageOf } from "../lib/api.js";
 import { count } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { usePoll } from "../lib/polling.js";
@@ -49,7 +49,6 @@ export function Attention({ subject }) {
  * @returns {Api.Finding}
  */
 function failure(error) {
-  const older = error instanceof ApiError && error.status === 404;
-  const detail = older ? "The leader runs an older release. Upgrade all nodes." : messageOf(error);
+  const detail = messageOf(error);
   return { severity: "critical", title: "Cannot check the cluster", detail, subject: "cluster" };
 }

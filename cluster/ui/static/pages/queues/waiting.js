@@ -32,7 +32,7 @@ export async function getQueues(query) {
 }
 
 /**
- * Returns what holds up an execution. The leader of an older release does not say.
+ * Returns what holds up an execution; null if nothing does, or if it is gone.
  * @param {string} id
  * @returns {Promise<Api.WaitReason | null>}
  */

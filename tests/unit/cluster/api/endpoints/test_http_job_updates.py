@@ -183,6 +183,8 @@ async def test_changing_a_finished_job_gets_409(api) -> None:
 async def test_changing_an_unknown_job_gets_404(api, job: str) -> None:
     for method, path, body in (
         ("PATCH", "", {"payload": 1}),
+        ("POST", "/pause", None),
+        ("POST", "/resume", None),
         ("POST", "/trigger", None),
         ("POST", "/backfill", {"start": 0, "until": 1}),
         ("GET", "/explain", None),
@@ -440,8 +442,6 @@ async def test_resume_runs_missed_occurrences_according_to_its_catch_up_option(
 async def test_recurring_job_actions_on_a_one_time_job_get_409(api) -> None:
     job = await api.create({"type": "after", "delay_ms": HOUR_MS})
     for method, path, body in (
-        ("POST", "/pause", None),
-        ("POST", "/resume", None),
         ("POST", "/trigger", None),
         ("POST", "/backfill", {"start": PAST, "until": PAST}),
         ("GET", "/explain", None),
