@@ -462,7 +462,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
                 if task.queue != self.queue and len(handles) == len(jobs):
                     read = partial(task._result, client)
                     # A prepared call may have its own key, so its job may be a duplicate.
-                    handles[at] = bind(client, read, None, handles[at])
+                    handles[at] = bind(client, read, handles[at])
             if waiting is not None:
                 waiting.raise_if_given_up(handles)
             log_refusals(handles)
@@ -683,7 +683,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
             warn = partial(with_periodic_warning, self.name, is_declared)
             create = partial(then, client, create, warn)
         read = partial(self._result, client)
-        return then(client, create, partial(bind, client, read, None))
+        return then(client, create, partial(bind, client, read))
 
     def _declarations(self, call: Envelope) -> list[DeclaredJob]:
         """Return what workers declare under each name, if this is that call on a schedule.

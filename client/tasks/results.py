@@ -621,10 +621,10 @@ class TaskJob(_BoundJob, Asking, Generic[T_co], frozen=True):
         )
 
 
-def bind(client: Client | SyncClient, read: Callable[..., Any], _: object, created: Any) -> Any:
+def bind(client: Client | SyncClient, read: Callable[..., Any], created: Any) -> Any:
     """Give a `JobCreated`, or each in a list, the methods of a handle."""
     if isinstance(created, list):
-        return [bind(client, read, None, each) for each in created]
+        return [bind(client, read, each) for each in created]
     if not isinstance(created, JobCreated):  # a user's test has replaced the client by a mock
         return created
     kind = TaskJob if isinstance(client, Client) else SyncTaskJob

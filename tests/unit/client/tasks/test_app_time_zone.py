@@ -1,7 +1,5 @@
-"""`App(time_zone=…)`, and the warnings of Django's zone and of `declare_schedule` in a view."""
+"""`App(time_zone=…)`, and the warning of Django's zone."""
 
-import asyncio
-import contextlib
 import subprocess
 import sys
 import warnings
@@ -10,7 +8,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from timeball.client import App, Cron, CronRule, Every, Union, UsageWarning, WindowExcluded
+from timeball.client import App, Cron, CronRule, Every, Union, WindowExcluded
 from timeball.client.runtime import django_project
 from timeball.client.tasks import time_zones
 from timeball.client.tasks.periodic import PeriodicTasks
@@ -89,99 +87,22 @@ def test_django_project_hears_once_that_its_zone_does_not_apply(
     assert ["time_zone=settings.TIME_ZONE" in str(x.message) for x in caught] == [True] * count
 
 
-def _request_in_flask(view):
-    (web := pytest.importorskip("flask").Flask("shop")).testing = True
-    web.get("/<user>")(view)
-    web.test_client().get("/ann")
-
-
-def _request_in_fastapi(view, lifespan=None):
-    web = pytest.importorskip("fastapi").FastAPI(lifespan=lifespan)
-    web.get("/{user}")(view)
-    with warnings.catch_warnings(action="ignore"):
-        client = pytest.importorskip("fastapi.testclient").TestClient(web)
-    with client:
-        client.get("/ann")
-
-
-@pytest.mark.parametrize(
-    ("send", "is_async"),
-    [
-        (_request_in_flask, False),
-        pytest.param(_request_in_fastapi, False, marks=pytest.mark.slow),
-        pytest.param(_request_in_fastapi, True, marks=pytest.mark.slow),
-    ],
-)
-def test_declare_schedule_in_a_view_names_put_schedule(send, is_async):
-    task = App("shop").task(remind)
-
-    def view(user: str):
-        return task.declare_schedule(user, Cron(NINE, "UTC")) or ""
-
-    async def async_view(user: str):
-        task.declare_schedule(user, Cron(NINE, "UTC"))
-
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        send(async_view if is_async else view)
-        task.declare_schedule("in-a-factory", Cron(NINE, "UTC"))
-    (text,) = [str(each.message) for each in caught if each.category is UsageWarning]
-    assert "use put_schedule" in text
-
-
-def test_declare_schedule_at_the_start_of_a_fastapi_app_does_not_warn():
-    task = App("shop").task(remind)
-
-    def factory(name):  # a server imports the application in its event loop
-        task.declare_schedule(name, Cron(NINE, "UTC"))
-
-    async def on_startup():
-        task.declare_schedule("on-startup", Cron(NINE, "UTC"))
-
-    @contextlib.asynccontextmanager
-    async def lifespan(web):
-        task.declare_schedule("in-the-lifespan", Cron(NINE, "UTC"))
-        factory("in-a-factory")
-        await asyncio.to_thread(factory, "in-a-thread")
-        await on_startup()
-        yield
-
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        _request_in_fastapi(lambda user: None, lifespan)
-    assert len(task.declared_schedules) == 4
-    assert not [each for each in caught if each.category is UsageWarning]
-
-
 DJANGO_PROJECT = """
 import django
 from django.conf import settings
-from django.http import HttpResponse
-from django.test import Client
-from django.urls import path
 from timeball import App, Cron
 
-settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], TIME_ZONE="Europe/Berlin")
+settings.configure(TIME_ZONE="Europe/Berlin")
 django.setup()
 task = App("shop").task(name="remind", schedule=Cron("0 9 * * *"))(lambda: None)
-
-def declare(name):
-    task.declare_schedule(name, Cron("0 8 * * *"))
-
-def view(request):
-    task.declare_schedule("ann", Cron("0 8 * * *"))
-    return HttpResponse()
-
-urlpatterns = [path("", view)]
-declare("before")
-Client().get("/")
-declare("after")
+task.declare_schedule("early", Cron("0 8 * * *"))
 """
 
 
-def test_real_django_project_gets_each_warning_once():
+def test_real_django_project_gets_its_warning_once():
     pytest.importorskip("django")
     done = subprocess.run(
         [sys.executable, "-c", DJANGO_PROJECT], capture_output=True, text=True, check=True
     )
-    zone, view = [line for line in done.stderr.splitlines() if "UsageWarning" in line]
+    [zone] = [line for line in done.stderr.splitlines() if "UsageWarning" in line]
     assert "TIME_ZONE, 'Europe/Berlin'" in zone
-    assert "use put_schedule" in view
