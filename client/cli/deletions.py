@@ -62,7 +62,7 @@ def select_job_to_cancel(
         given = select_job(cli, job_id, job_name)
         with suppress(click.ClickException):
             # This only serves a warning, so a key that may not read can still cancel.
-            job = cli.brief.call(lambda client: client.job(given, show_sensitive=False))
+            job = cli.brief.call(lambda client: client.job(given))
     # The id of one run ends no schedule.
     if job is None or job.job_id != given or job.timetable is None or job.state != "active":
         return given, ""

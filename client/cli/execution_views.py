@@ -6,47 +6,19 @@ Sensitive arguments are masked unless the user asks for them. A resumption conti
 from __future__ import annotations
 
 import re
-from typing import Any, TypeVar
-
-from msgspec.structs import replace
+from typing import Any
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.options import flag
 from timeball.client.definitions.headers import headers_in, is_call
-from timeball.client.definitions.sensitive import arguments_in, masked_payload
+from timeball.client.definitions.sensitive import arguments_in
 from timeball.client.errors import NotFound
-from timeball.client.messages import (
-    AttemptView,
-    ExecutionView,
-    FoundExecution,
-    JobView,
-    ScheduleView,
-    Wait,
-    WaitKind,
-)
+from timeball.client.messages import AttemptView, ExecutionView, Wait, WaitKind
 
-View = TypeVar("View", JobView, ScheduleView, FoundExecution)
 _BAR_WIDTH = 10
 
 show_sensitive_option = flag("--show-sensitive", "Show sensitive arguments instead of ***.")
-
-
-def masked(view: View) -> View:
-    """Mask a task's sensitive arguments. Older servers do not, and none does for a job by id."""
-    if isinstance(view, ScheduleView):
-        return replace(view, job=masked(view.job))
-    if isinstance(view, JobView) and view.steps:
-        steps = {
-            name: {**step, "payload": _masked_call(step["payload"])} if "payload" in step else step
-            for name, step in view.steps.items()
-        }
-        view = replace(view, steps=steps)
-    return replace(view, payload=_masked_call(view.payload))
-
-
-def _masked_call(payload: Any) -> Any:
-    return masked_payload(payload) if is_call(payload) else payload
 
 
 async def payload_of(

@@ -59,7 +59,7 @@ def job_named(cli: CliContext, name: str, /, **parameters: Any) -> JobView:
     async def find(client: Client) -> JobView:
         try:
             # Reading sensitive arguments unmasked would add an entry to the audit log.
-            return await client.job_by_name(name, show_sensitive=False, **read_options)
+            return await client.job_by_name(name, **read_options)
         except (NotFound, InvalidRequest):
             # A name that was given to `put_schedule` need not be valid as a job's name.
             if takes_given_names and (job := await _job_put_as(client, name)):

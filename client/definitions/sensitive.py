@@ -33,6 +33,7 @@ _PART_CHARS = 40
 _ELLIPSES = ("...", "…")
 _FIELD_NAME = re.compile(r"[A-Za-z_ -]*\d{0,3}")
 """A map's key that looks different, such as a mail address, is data."""
+_CRON_VARIABLES = frozenset({"SHELL", "PATH", "HOME", "MAILTO", "MAILFROM"})
 _MAX_SEARCHED = 300
 _MAX_SHARED_INT = 1024 if sys.version_info >= (3, 15) else 256
 """Python has only one object for each integer up to this one."""
@@ -63,6 +64,11 @@ def masked_payload(payload: Any) -> Any:
     args = arguments_in(payload)
     hidden = {k: MASK if k in names else v for k, v in args.items()} if type(args) is dict else MASK
     return {**payload, "args": hidden} if is_call(payload) else hidden
+
+
+def secret_variables(env: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the variables of a command to mask in its output. Cron's own are in most errors."""
+    return {name: value for name, value in env.items() if name not in _CRON_VARIABLES}
 
 
 def as_key_part(text: str) -> str:

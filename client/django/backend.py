@@ -217,7 +217,7 @@ class TimeballBackend(backends.BaseTaskBackend):
             execution_id = found or _execution_id(self.client, result_id)
             # The read is strong, because a lagging node may lack a job that was only just enqueued.
             execution = self.client.execution(execution_id, consistency="strong")
-            job = self.client.job(execution.job_id)
+            job = self.client.job(execution.job_id, show_sensitive=True)
             # An edit of a schedule may have replaced the arguments that this run had.
             payload = self.client._payload_of_run(job, execution.execution_id)
             envelope = msgspec.convert(self.client._load_payload(payload), Envelope)

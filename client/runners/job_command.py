@@ -14,7 +14,13 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from timeball.client.handlers.context import ExecutionContext, NonRetryable, current_execution
+from timeball.client.definitions.sensitive import Masker, arguments_in, secret_variables
+from timeball.client.handlers.context import (
+    MASKER_NOTE,
+    ExecutionContext,
+    NonRetryable,
+    current_execution,
+)
 from timeball.client.messages import COMMAND_TASK, Delivery, clip
 from timeball.client.runners.attempt import environment
 from timeball.client.runners.command import CommandExecutor
@@ -55,9 +61,11 @@ class Command(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fi
 
     @staticmethod
     def of(payload: object) -> Command | None:
-        """Return the command whose `payload` this is exactly, or None."""
+        """Return the command whose `payload` this is exactly, or None. A masked one is not."""
         if not isinstance(payload, dict) or payload.get("task") != COMMAND_TASK:
             return None
+        if payload.get("sensitive") == ["env"]:  # a node adds this to each response
+            payload = {key: value for key, value in payload.items() if key != "sensitive"}
         try:
             command = msgspec.convert(payload.get("args"), Command)
         except msgspec.ValidationError:
@@ -65,6 +73,13 @@ class Command(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fi
         encode = msgspec.msgpack.encode
         # An export writes such a job as a `command`, and must read back the same payload.
         return command if encode(command.payload()) == encode(payload) else None
+
+    @staticmethod
+    def text_in(payload: object) -> str:
+        """Return the shell command in a payload, even if its variables are masked; else ""."""
+        is_command = isinstance(payload, dict) and payload.get("task") == COMMAND_TASK
+        args = arguments_in(payload) if is_command else None
+        return str(args.get("command", "")) if isinstance(args, dict) else ""
 
     def payload(self) -> dict[str, Any]:
         """Return the payload of a job that runs this command."""
@@ -114,13 +129,20 @@ class JobCommandRunner(CommandExecutor):
 
     async def __call__(self, context: ExecutionContext) -> Any:
         """Run a job's command. It gets no durable calls, which would act with the worker's key."""
-        return await self._supervise(self._start(context.delivery), context)
-
-    def _start(self, delivery: Delivery) -> ProcessGroup:
+        delivery = context.delivery
         try:
             job = msgspec.convert(envelope_of(delivery.payload).args, Command)
         except msgspec.ValidationError as error:
             raise CommandNotStarted(f"the payload is not a command: {error}") from None
+        # A crontab often sets a password. This masks errors and logs, and the node the output.
+        masker = Masker(["env"], {"env": secret_variables(job.env)})
+        context.notes[MASKER_NOTE] = masker
+        result = await self._supervise(self._start(job, delivery), context)
+        # The result of a cron schedule's run is only shown. Any other may be the input of a job.
+        is_only_shown = bool(delivery.time_zone) and delivery.step is None
+        return masker.mask_data(result) if is_only_shown else result
+
+    def _start(self, job: Command, delivery: Delivery) -> ProcessGroup:
         # Tags only route a job, and its sender may leave them out. So the user is checked here too.
         account = self._accounts.get(job.user) if job.user else self._own
         if account is None:

@@ -306,6 +306,6 @@ class InlineNode:
 
     async def _add(self, key: JobKey, due_ms: int) -> None:
         with contextlib.suppress(NotFound):
-            view = await self._client.job(str(key[0]))
+            view = await self._client.job(str(key[0]), show_sensitive=True)
             view = replace(view, payload=await self._client._load_payload(view.payload))
             self.recorded[key] = InlineJob(view, due_ms, max(due_ms - self.cluster.now_ms, 0))

@@ -1,7 +1,8 @@
 """Writes the payloads of notifications.
 
 An error message or output may quote an argument in any form. So both are left out for a job that
-has sensitive arguments.
+has sensitive arguments. A command is the exception, because `MAILTO` exists to mail its output: its
+variables were masked in that when the worker reported it.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from timeball.client import messages
 from timeball.client.messages import COMMAND_TASK, Notification, NotificationExample, clip
 from timeball.cluster.config.settings import UI_PATH
 from timeball.cluster.maintenance.log_time import format_duration
-from timeball.cluster.search.arguments import arguments_of, marked, masked_payload
+from timeball.cluster.search.arguments import arguments_of, marked, masked_payload, outline_of
 from timeball.cluster.search.summaries import marked_payload, summarize
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.indexes.workflows import shown_error
@@ -62,7 +63,10 @@ _SECTIONS = {
 
 
 def has_sensitive(state: StateMachine, queue: str, stored: bytes) -> bool:
-    """Whether a stored payload has an argument that must not be shown."""
+    """Whether a stored payload has an argument that its job's errors may quote."""
+    call = outline_of(stored)
+    if isinstance(call, dict) and call.get("task") == COMMAND_TASK:
+        return False
     # A task may declare an argument sensitive after the job was stored without that mark.
     payload = marked(state.declarations.tasks.sensitive, queue, stored)
     return masked_payload(payload) != payload

@@ -12,6 +12,8 @@ from typing import Any, Final
 
 import msgspec
 
+from timeball.client.messages import COMMAND_TASK
+
 MAX_DECODED_BYTES: Final = 64 * 1024
 _MAX_ARGUMENTS: Final = 1_000
 """A large payload with more is not taken apart."""
@@ -21,6 +23,9 @@ UNNAMED: Final = "$positional"
 """For an erase: the positional arguments of a Django call that do not have a name in it."""
 _CALL_KEYS: Final = frozenset({"task", "headers", "types", "sensitive"})
 _DJANGO_KEYS: Final = frozenset({"args", "kwargs", "backend", "enqueued_at"})
+_OWN_SENSITIVE: Final = {COMMAND_TASK: {"": ("env",)}}
+"""A crontab often sets a password as a variable. No declaration can make those visible."""
+_COMMAND_BYTES: Final = COMMAND_TASK.encode()
 _UNDECODABLE: Final = (ValueError, TypeError, OverflowError, RecursionError)
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder().decode
@@ -168,8 +173,10 @@ def with_declared_mark(declared: SensitiveNames, queue: str, called: str, payloa
 
     In a queue that has no such task, the names of all tasks that are called so count.
     """
-    by_queue = declared.get(called)
+    by_queue = _OWN_SENSITIVE.get(called) or declared.get(called)
     if by_queue is None or not payload.get("args"):
+        return payload
+    if called == COMMAND_TASK and not (type(payload["args"]) is dict and "env" in payload["args"]):
         return payload
     # A caller may choose another queue for a job, and masking too much is the safe error.
     meant = [by_queue[queue]] if queue in by_queue else by_queue.values()
@@ -181,7 +188,7 @@ def with_declared_mark(declared: SensitiveNames, queue: str, called: str, payloa
 def marked(declared: SensitiveNames, queue: str, packed: bytes) -> bytes:
     """Do the same for a stored payload, which may be older than its task's declaration."""
     # The stored bytes never change, so the declaration is applied at each read.
-    payload = outline_of(packed) if declared else None
+    payload = outline_of(packed) if declared or _COMMAND_BYTES in packed else None
     if type(payload) is not dict or not _is_call(payload):
         return packed
     called = payload["task"]

@@ -10,15 +10,19 @@ import functools
 import hashlib
 import re
 import unicodedata
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from itertools import count
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from timeball.client import messages
+from timeball.client.api.client import Client
 from timeball.client.cli.schedule_files.crontab import CrontabEntry
 from timeball.client.cli.schedule_files.crontab_mail import rule_name
 from timeball.client.cli.schedule_files.upload import FileJob
+from timeball.client.definitions.sensitive import names_in
 from timeball.client.runners.job_command import Command
 
 _MAX_READABLE = 48
@@ -72,10 +76,25 @@ def is_unrelated(
     commands = {entry.command.command for entry in entries}
     expressions = {entry.expression for entry in entries}
     for view in existing:
-        command = Command.of(view.job.payload)
-        if _expression(view) in expressions or (command and command.command in commands):
+        if _expression(view) in expressions or Command.text_in(view.job.payload) in commands:
             return False
     return bool(existing)
+
+
+async def with_variables(
+    client: Client, entries: Sequence[CrontabEntry], existing: Sequence[messages.ScheduleView]
+) -> list[messages.ScheduleView]:
+    """Unmask the variables of the jobs that only those can tell apart: the ones of one command."""
+    lines = Counter(entry.command.command for entry in entries)
+    jobs = Counter(Command.text_in(view.job.payload) for view in existing)
+    views = []
+    for view in existing:
+        command = Command.text_in(view.job.payload)
+        if names_in(view.job.payload) and max(lines[command], jobs[command]) > 1:
+            views.append(replace(view, job=await client.job(view.job_id, show_sensitive=True)))
+        else:
+            views.append(view)
+    return views
 
 
 def slug(text: str) -> str:

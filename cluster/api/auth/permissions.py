@@ -41,6 +41,8 @@ WORK_OR_READ = Permission(("work", "read", "operate", "admin"))
 OPERATE = Permission(("operate", "admin"))
 OPERATE_OR_SUBMIT = Permission(("submit", "operate", "admin"))
 """For pausing, cancelling and continuing, which a submitter does to its own jobs."""
+REVEAL = Permission(("submit", "operate", "admin"))
+"""For a job's sensitive arguments. Programs that monitor have the role `read`, and need none."""
 ADMIN = Permission(("admin",))
 READ_CLUSTER = Permission(("read", "operate", "admin"), cluster_wide=True)
 BACKUP = Permission(("backup", "admin"), cluster_wide=True)

@@ -160,9 +160,19 @@ def prefers_minimal(request: Request) -> bool:
     return prefer is not None and _preferred(prefer, "return") == "minimal"
 
 
-def prefers_masking(request: Request) -> bool:
-    """Return whether the client of a single job does without its sensitive arguments."""
-    return _preferred(request.headers.get("prefer", ""), "sensitive") == "masked"
+def asks_for_sensitive(request: Request) -> bool:
+    """Return whether the client of a single job asks for its sensitive arguments."""
+    return _preferred(request.headers.get("prefer", ""), "sensitive") == "shown"
+
+
+def implies_sensitive(request: Request) -> bool:
+    """Return whether the request is how release 0.24 asks for them: by stating no preference.
+
+    Its client would take a mask for the value. A follower forwards a read only to reveal them.
+    """
+    headers = request.headers
+    is_ours = headers.get("user-agent") == "timeball-python" or HOPS.lower() in headers
+    return is_ours and not _preferred(headers.get("prefer", ""), "sensitive")
 
 
 def prefers_deferring(request: Request) -> bool:

@@ -1,22 +1,34 @@
-"""Masks a job's sensitive arguments where its caller has repeated them: in keys, tags and headers.
+"""Masks a job's sensitive arguments where they are repeated: in keys, tags, headers and reports.
 
-The job keeps the real values, so its keys work as they do without a mask.
+The job keeps the real values, so its keys work as they do without a mask. A key may also repeat a
+secret that is not among the job's arguments: that of its parent, or one that an edit has replaced.
+The payload then lists the field as sensitive, as in "$concurrency_key", and all of it is masked.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
-from timeball.client.definitions.sensitive import MASK, Masker, names_in, scalars_in
-from timeball.client.messages import OWNER_TAG
+from timeball.client.definitions.sensitive import (
+    MASK,
+    Masker,
+    names_in,
+    scalars_in,
+    secret_variables,
+)
+from timeball.client.errors import InvalidRequest
+from timeball.client.messages import COMMAND_TASK, OWNER_TAG
 from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.http.messages import Format
 from timeball.cluster.search.arguments import MAX_DECODED_BYTES, masked_payload, outline_of
+from timeball.cluster.search.summaries import marked_payload
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.records import options_of, payload_of
 
 V = TypeVar("V", bound=msgspec.Struct)
 
@@ -28,6 +40,7 @@ _FIELDS = (
     "debounce",
     "batch",
     "limits",
+    "on_end",
 )
 _MAX_VALUES = 100
 """Of one argument. Looking for all values of a large one would stall the node."""
@@ -41,16 +54,25 @@ def without_repeats(view: V, packed: bytes, form: Format) -> V:
     call: Any = outline_of(packed) if b"sensitive" in packed else None
     if not names_in(call):
         return view
-    fields = {name: value for name in _FIELDS if (value := getattr(view, name, None))}
-    headers = _decoded(call.get("headers"))
-    if not (fields or headers):
-        return view
-    masker = _masker(call, f"{fields} {headers}")
-    fields = {name: _masked(value, masker) for name, value in fields.items()}
-    if (masked := masker.mask_data(headers)) != headers:
+    headers = _headers_of(call)
+    fields = masked_fields(call, fields_of(view) | headers)
+    if headers and (masked := fields.pop("headers")) != headers["headers"]:
         packed = msgspec.msgpack.encode({**call, "headers": masked})
         fields["payload"] = render_value(masked_payload(packed), form)
     return replace(view, **fields)
+
+
+def fields_of(job: msgspec.Struct | None) -> dict[str, Any]:
+    """Return the fields of a job's view or definition that may repeat an argument."""
+    return {name: value for name in _FIELDS if (value := getattr(job, name, None))}
+
+
+def masked_fields(call: Any, fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Mask the fields of a job, given by name. `call` is its decoded payload."""
+    if not fields:
+        return {}
+    masker = _masker(call, str(fields))
+    return {name: _masked_field(name, value, masker) for name, value in fields.items()}
 
 
 def masked_texts(call: Any, texts: Sequence[str]) -> list[str]:
@@ -58,36 +80,127 @@ def masked_texts(call: Any, texts: Sequence[str]) -> list[str]:
     return list(map(_masker(call, repr(texts)).mask, texts))
 
 
+def masked_report(
+    state: StateMachine, job: int, nominal_ms: int, text: str, *, short: bool = False
+) -> str:
+    """Mask a text that a worker reports. Not every worker does. `short` is as for `Masker`."""
+    execution = state.execution(job, nominal_ms) if text else None
+    if execution is None:
+        return text
+    # Most jobs have no secrets, and their reports must not pay for decoding the payload.
+    task = options_of(execution).task
+    is_declared = task in state.declarations.tasks.sensitive or task == COMMAND_TASK
+    if not is_declared and b"sensitive" not in payload_of(execution):
+        return text
+    return _masker(outline_of(marked_payload(state, execution)), text).mask(text, short=short)
+
+
 def unmasked_tags(given: Sequence[str], stored: Sequence[str], packed: bytes) -> tuple[str, ...]:
     """Replace each tag that was copied from a job's masked view with those that it stands for."""
     # A client that reads a job and sends its tags back must not replace them with their masks.
     if not any(MASK in tag for tag in given):
         return tuple(given)
-    shown = masked_texts(outline_of(packed), stored)
+    shown = masked_fields(outline_of(packed), {"tags": tuple(stored)})["tags"]
     kept = [real for real, masked in zip(stored, shown, strict=True) if masked in given]
     return (*kept, *(tag for tag in given if tag not in shown))
+
+
+def after_edit(old: Any, new: Any, fields: Mapping[str, Any]) -> tuple[Any, tuple[str, ...]]:
+    """Return the call and the tags of a job whose marked call `old` is replaced by `new`.
+
+    They show nothing that was masked before, also in its `fields`. A tag loses the former value,
+    which no longer describes the job. A key keeps it, because other jobs may have the same key.
+    """
+    tags = tuple(fields.get("tags", ()))
+    if not names_in(old):
+        return new, tags
+    if isinstance(new, dict) and new.get("task") == old.get("task") and new.get("args"):
+        # A caller that builds the new call by hand seldom repeats the list of sensitive names.
+        kept = {name for name in names_in(old) if not name.startswith("$")}
+        if not kept <= names_in(new):
+            new = {**new, "sensitive": sorted(kept | names_in(new))}
+    headers = _headers_of(new)
+    if headers != _headers_of(old) and headers == masked_fields(old, _headers_of(old)):
+        detail = f"{MASK!r} is the mask of a sensitive value: get the job with `show_sensitive`"
+        raise InvalidRequest.at("payload.headers", detail)
+    before = masked_fields(old, {"tags": tags})["tags"]
+    after = masked_fields(new, {"tags": tags})["tags"]
+    tags = tuple(
+        real if was in (real, now) else was
+        for real, was, now in zip(tags, before, after, strict=True)
+    )
+    return hiding_secrets_of(old, new, {**fields, **headers, "tags": ()}), tags
+
+
+def hiding_secrets_of(other: Any, call: Any, fields: Mapping[str, Any]) -> Any:
+    """Return a job's call, which also lists the fields that would show a secret of another call."""
+    if not isinstance(call, dict) or "task" not in call:
+        return call  # only a call is masked
+    names = set(names_in(call))
+    for name, value in _with_reaction(fields):
+        was = masked_fields(other, {name: value})
+        if was not in ({name: value}, masked_fields(call, {name: value})):
+            names.add(f"${name}")
+    if names == names_in(call):
+        return call
+    # Without `args`, a payload with this list would not count as a call.
+    return {"args": {}, **call, "sensitive": sorted(names)}
+
+
+def _with_reaction(fields: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """A reaction's job gets the ended job's list of sensitive names, and has fields of its own."""
+    for name, value in fields.items():
+        if name == "on_end":
+            yield from fields_of(value).items()
+        elif value:
+            yield name, value
 
 
 def _masker(call: Any, shown: str) -> Masker:
     """Preparing a value is expensive, so this skips those whose start cannot be in `shown`."""
     names = names_in(call)
     values = {}
+    max_chars = max(_MAX_CHARS, len(shown))
     if names and "task" in call and isinstance(args := call.get("args"), Mapping):
         for name in names.intersection(args):
-            texts = map(str, islice(scalars_in(_decoded(args[name])), _MAX_VALUES))
+            value = _decoded(args[name])
+            if call["task"] == COMMAND_TASK and isinstance(value, dict):
+                value = secret_variables(value)
+            texts = map(str, islice(scalars_in(value), _MAX_VALUES))
             # `shown` has quoted strings, in which other characters than letters and digits may be
             # escaped. A value that starts with one of those is always kept.
-            values[name] = [x[:_MAX_CHARS] for x in texts if x[:3] in shown or not x[:3].isalnum()]
+            values[name] = [x[:max_chars] for x in texts if x[:3] in shown or not x[:3].isalnum()]
     return Masker(names, values)
 
 
-def _masked(value: Any, masker: Masker) -> Any:
+def _masked_field(name: str, value: Any, masker: Masker) -> Any:
+    is_listed = f"${name}" in masker.names
+    if name == "on_end":
+        inner = fields_of(value).items()
+        return replace(value, **{key: _masked_field(key, each, masker) for key, each in inner})
+    if name == "headers":
+        is_hidden = is_listed and isinstance(value, dict)
+        return dict.fromkeys(value, MASK) if is_hidden else masker.mask_data(value)
+    return _masked(value, _mask_all if is_listed else masker.mask)
+
+
+def _masked(value: Any, mask: Callable[[str], str]) -> Any:
     if isinstance(value, str):  # programs find their schedules by the owner's tag
-        return value if value.startswith(OWNER_TAG) else masker.mask(value)
+        return value if value.startswith(OWNER_TAG) else mask(value)
     if isinstance(value, tuple):
-        return tuple(_masked(each, masker) for each in value)
+        return tuple(_masked(each, mask) for each in value)
     # What remains is a debounce, a batch or the use of a limit, and each has a `key`.
-    return replace(value, key=masker.mask(value.key))
+    return replace(value, key=mask(value.key))
+
+
+def _mask_all(text: str) -> str:
+    return MASK if text else ""
+
+
+def _headers_of(call: Any) -> dict[str, Any]:
+    """Return the headers of a call as one of its job's fields, if it has any."""
+    headers = _decoded(call.get("headers")) if isinstance(call, dict) else None
+    return {"headers": headers} if headers else {}
 
 
 def _decoded(value: Any) -> Any:

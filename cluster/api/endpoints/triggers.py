@@ -26,6 +26,7 @@ from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall, parse_job_id
 from timeball.cluster.api.calls.spec import LIMIT_REACHED, REQUEST_ID_HEADER, Endpoints, Reply
 from timeball.cluster.api.encoding.handler_results import HandlerResult, parse_request_id
+from timeball.cluster.api.encoding.masking import after_edit, fields_of
 from timeball.cluster.api.encoding.payloads import decode_value, pack_value
 from timeball.cluster.api.endpoints.jobs import PendingCreate
 from timeball.cluster.api.errors.problems import RETRY_MS
@@ -42,7 +43,7 @@ from timeball.cluster.api.parsing.jobs import JobParser
 from timeball.cluster.api.parsing.preconditions import reject_conditions
 from timeball.cluster.api.parsing.task_calls import keys_after_edit
 from timeball.cluster.api.parsing.tasks import called_task
-from timeball.cluster.api.views.jobs import render_policy, render_settings
+from timeball.cluster.api.views.jobs import marked_call, render_policy, render_settings
 from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.history.letter_records import read_archived
 from timeball.cluster.history.lookups import find_execution, find_job, not_found
@@ -50,6 +51,7 @@ from timeball.cluster.history.past_runs import past_runs
 from timeball.cluster.http.messages import Request
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import walk_far
+from timeball.cluster.search.arguments import outline_of
 from timeball.cluster.services.node import all_results
 from timeball.cluster.state.apply.overlap import BUFFER_FULL, OVERLAP
 from timeball.cluster.state.model.records import (
@@ -321,7 +323,7 @@ def _execution_ids(job_id: int, nominals: Sequence[int]) -> list[str]:
     `args` and `remove` edit the `args` of a task's call, or else the keys of the payload. Bytes and
     timestamps that an edit repeats as JSON keep their types, and a type hint stays while its value
     has the same JSON type. An edit of over 64 KiB is stored as given. Named limits and the batch
-    key are derived again, as in an update.
+    key are derived again, and former sensitive values are hidden, as in an update.
 
     A job that has not finished, runs a workflow or takes the results of other steps gets 409.
     """,
@@ -359,6 +361,8 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
     if is_edited:
         limits, key, warnings = keys_after_edit(services.state, job, payload)
         copy = replace(copy, limits=limits, batch=copy.batch and replace(copy.batch, key=key))
+        payload, tags = after_edit(outline_of(marked_call(call, job)), payload, fields_of(copy))
+        copy = replace(copy, payload=payload, tags=tags)
     parser = JobParser(call, request_id, checksummed=True)
     parser.is_copy = not is_edited
     parsed = parser.build(copy, "", app=job.options.app)

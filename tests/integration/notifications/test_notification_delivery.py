@@ -268,7 +268,10 @@ async def node(tmp_path):
 
 async def test_failed_command_of_a_crontab_is_mailed_with_its_output(node, smtp, tmp_path):
     crontab = tmp_path / "mailed.cron"
-    crontab.write_text("MAILTO=ops@example.com\n@yearly expr 6 \\* 7; exit 3\n")
+    crontab.write_text(
+        "MAILTO=ops@example.com\nSHELL=/bin/sh\nDB_PASSWORD=hunter2\n"
+        "@yearly expr 6 \\* 7; echo $SHELL: login $DB_PASSWORD >&2; exit 3\n"
+    )
     words = ["schedule", "import", str(crontab), "--queue", "mailed", "--mail-via", "mailed-out"]
     env = ADMIN.variables(node.urls) | {"TZ": "UTC"}  # MAILTO becomes a rule
     assert (await asyncio.to_thread(CliRunner().invoke, main, words, env=env)).exit_code == 0
@@ -285,3 +288,5 @@ async def test_failed_command_of_a_crontab_is_mailed_with_its_output(node, smtp,
     text = smtp.messages[0].get_body(("plain",)).get_content()
     assert "CommandFailed: exit code 3" in text
     assert "    42" in text.splitlines()
+    assert "    /bin/sh: login ***" in text.splitlines()
+    assert "hunter2" not in text

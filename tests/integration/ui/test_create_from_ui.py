@@ -47,7 +47,10 @@ async def tab(open_tab, shared_cluster):
 async def jobs_in(client, queue):
     """Read each job by its id, because a list masks sensitive arguments."""
     listed = client.jobs(queue=queue, consistency="strong")
-    return [await client.job(job.job_id, consistency="strong") async for job in listed]
+    return [
+        await client.job(job.job_id, show_sensitive=True, consistency="strong")
+        async for job in listed
+    ]
 
 
 async def command(cluster, *words):

@@ -22,7 +22,7 @@ def by_program(jobs):
     return {name.removeprefix("cron.").rpartition("-")[0]: job for name, job in jobs().items()}
 
 
-def test_crontab_import_creates_jobs(schedule, jobs):
+def test_crontab_import_creates_jobs(schedule, jobs, cluster):
     planned = schedule(f"{IMPORT} --dry-run", CRONTAB)
     assert "3 to create" in planned.stdout
     assert not jobs()
@@ -30,7 +30,8 @@ def test_crontab_import_creates_jobs(schedule, jobs):
     assert not result.stderr
     assert "on days 1 and 15 of the month, and also on Friday (Europe/Berlin)" in result.stdout
     found = by_program(jobs)
-    poll, date, mail = found["poll-sh"], found["date"], found["mail"]
+    ids = [found[name].job_id for name in ("poll-sh", "date", "mail")]
+    poll, date, mail = (cluster.client().job(each, show_sensitive=True) for each in ids)
     assert (poll.schedule.expression, poll.schedule.time_zone) == ("17 * * * *", "UTC")
     assert (poll.retry.max_attempts, poll.requires) == (1, ("run-commands",))
     assert "GREETING" not in poll.payload["args"]["env"]
@@ -56,6 +57,27 @@ def test_reimporting_a_crontab_changes_nothing_however_it_was_saved(schedule, jo
     before = jobs()
     assert "0 created, 0 changed, 0 removed, 3 unchanged" in schedule(IMPORT, data).stdout
     assert jobs() == before
+
+
+def test_variables_are_shown_only_on_request(schedule, jobs):
+    schedule(IMPORT, "DB_PASSWORD=hunter2\n@daily backup --all\n")
+    assert "backup --all" in schedule("list").stdout
+    exported = schedule("export")
+    assert "pass --show-sensitive" in exported.stderr
+    assert "hunter2" not in f"{jobs()} {schedule('list --json').stdout} {exported.stdout}"
+    assert "is the mask of" in schedule("apply all.toml", exported.stdout, code=1).stderr
+    whole = schedule("export --show-sensitive").stdout
+    assert 'command = "backup --all"' in whole
+    assert "1 unchanged" in schedule("apply all.toml", whole).stdout
+
+
+def test_lines_that_differ_only_in_their_variables_keep_their_own_jobs(schedule, jobs):
+    lines = [f"DB={name}\n@daily backup\n" for name in ("orders", "users")]
+    schedule(IMPORT, lines[1])
+    (before,) = jobs().values()
+    assert "1 created, 0 changed" in schedule(IMPORT, "".join(lines)).stdout
+    assert "2 unchanged" in schedule(IMPORT, "".join(reversed(lines))).stdout
+    assert before in jobs().values()
 
 
 def test_an_edited_crontab_keeps_each_job_with_its_command(schedule, jobs):

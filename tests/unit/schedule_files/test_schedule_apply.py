@@ -238,12 +238,12 @@ def test_applying_an_exported_file_changes_nothing(schedule, cluster):
         client.put_job(f"payload.{number}", schedule=Cron("@daily"), payload=payload)
     unnamed = client.create(schedule=Every(60_000)).job_id
 
-    exported = schedule("export")
+    exported = schedule("export --show-sensitive")
     assert f"without a name are left out: {unnamed}" in exported.stderr
     assert 'command = "cat"' in exported.stdout
     applied = schedule("apply all.toml", exported.stdout).stdout
     assert applied == "0 created, 0 changed, 0 removed, 14 unchanged\n"
-    own = schedule("export --owner billing").stdout
+    own = schedule("export --owner billing --show-sensitive").stdout
     applied = schedule("apply own.toml --prune", own).stdout
     assert applied == "0 created, 0 changed, 0 removed, 2 unchanged\n"
 

@@ -7,15 +7,15 @@ from timeball.client.errors import PermissionDenied
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import Endpoints, Reply
-from timeball.cluster.api.encoding.handler_results import prefers_masking
+from timeball.cluster.api.encoding.handler_results import asks_for_sensitive, implies_sensitive
 from timeball.cluster.api.encoding.masking import without_repeats
 from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.api.endpoints.audit import record_reveal
 from timeball.cluster.api.endpoints.executions import require_execution
-from timeball.cluster.api.endpoints.jobs import PREFER_MASKING
+from timeball.cluster.api.endpoints.jobs import PREFER_SENSITIVE
 from timeball.cluster.api.views.durable import delivered_table, hides_outcomes
 from timeball.cluster.api.views.executions import with_schedule
-from timeball.cluster.api.views.jobs import masked_call
+from timeball.cluster.api.views.jobs import has_secrets, masked_call
 from timeball.cluster.api.views.parents import StepContexts
 from timeball.cluster.search.summaries import marked_payload
 from timeball.cluster.state.model.records import retry_of, timeout_of
@@ -29,10 +29,10 @@ endpoints = Endpoints("durable tasks")
     summary="Get an execution as a worker would, without a lease",
     description="""
     This serves dry replays. The response is 403 if the execution has called or awaited a job that
-    the API key may not see.
+    the API key may not see. Sensitive arguments are as in `GET /v1/jobs/{job_id}`.
     """,
     permission=permissions.READ,
-    parameters=(PREFER_MASKING,),
+    parameters=(PREFER_SENSITIVE,),
     replies={200: Reply(messages.Delivery, "The delivery. Its `token` and `lease_ms` are 0.")},
 )
 async def get_delivery(call: ApiCall) -> messages.Delivery:
@@ -56,8 +56,8 @@ async def get_delivery(call: ApiCall) -> messages.Delivery:
     execution_id = encode_execution_id(str(job.id), execution.nominal_ms)
     # The mark adds the arguments that the task declares as sensitive to those that the call lists.
     payload = marked_payload(state, execution)
-    masked = prefers_masking(call.request)
-    if not masked and masked_call(payload) != payload:
+    masked = not (asks_for_sensitive(call.request) or implies_sensitive(call.request))
+    if not masked and has_secrets(payload):
         # The audit entry must be committed before a secret leaves. A follower forwards the request.
         await record_reveal(call, job)
     delivery = messages.Delivery(

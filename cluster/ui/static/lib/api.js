@@ -83,7 +83,7 @@ async function request(target, options, parse = parseJson) {
   const key = apiKey();
   // A browser would remove such a segment, and so call another endpoint.
   if (/\/\.\.?(\/|\?|$)/.test(target)) throw new ApiError(400, "a name cannot be only dots");
-  // No page shows a sensitive argument, and getting one would be recorded in the audit log.
+  // No page shows a sensitive argument. A node of release 0.24 masks them only on request.
   const masking = { Prefer: "sensitive=masked" };
   const headers = { ...headersFor("application/json", key), ...masking, ...options.headers };
   let response;

@@ -31,7 +31,8 @@ async def finished(client, payload=None, **options):
 
 
 async def copy_of(client, job_id, *args, **changes):
-    return await client.job((await client.rerun(job_id, *args, **changes)).job_id)
+    copy = await client.rerun(job_id, *args, **changes)
+    return await client.job(copy.job_id, show_sensitive=True)
 
 
 async def test_a_copy_keeps_options_and_headers_but_not_the_key_or_debounce(client):

@@ -112,7 +112,7 @@ async def test_paused_schedule_needs_its_task(client):
 
 
 @virtual
-async def test_read_key_gets_sensitive_arguments_only_on_request_and_is_audited(history_nodes):
+async def test_check_gets_sensitive_arguments_only_on_request_and_is_audited(history_nodes):
     async def leaking(number: int, to: Address):
         raise ValueError(f"bad card {number}")
 
@@ -124,8 +124,10 @@ async def test_read_key_gets_sensitive_arguments_only_on_request_and_is_audited(
     await started(admin, release(order, sensitive=["number"]), 41111111, Address())
     new, before = release(leaking, sensitive=["number"]), await audited()
     assert "pass --show-sensitive" in await findings(reader, new)
+    assert "needs the role submit" in await findings(reader, new, show_sensitive=True)
     assert await audited() == before
-    assert "ValueError: bad card ***" in await findings(reader, new, show_sensitive=True)
+    deployer = nodes.client(key=await nodes.create_key("deploy", "read", "submit"))
+    assert "ValueError: bad card ***" in await findings(deployer, new, show_sensitive=True)
     assert await audited() == before + 1
 
 

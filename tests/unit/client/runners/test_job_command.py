@@ -150,3 +150,13 @@ async def test_worker_refuses_a_command_that_the_node_could_not_see(tmp_path):
         await asyncio.sleep(5)
     assert not list(tmp_path.iterdir())
     assert "must not be stored as a whole" in repr(await nodes.admin("GET", "/v1/dead"))
+
+
+async def test_variables_are_masked_in_a_result_that_no_job_takes():
+    command = Command(
+        "echo $SHELL $DB_PASSWORD", env={"DB_PASSWORD": "hunter2", "SHELL": "/bin/sh"}
+    )
+    delivery = Delivery("7-1", "7", "cron", 1, 1, 1, 1, 1, 10_000, 0, "key", command.payload())
+    of_schedule = msgspec.structs.replace(delivery, time_zone="UTC")
+    assert await JobCommandRunner()(ExecutionContext(of_schedule)) == "/bin/sh ***"
+    assert await run(command) == "/bin/sh hunter2"

@@ -79,7 +79,7 @@ async def test_every_kind_of_job_is_masked_in_lists_and_whole_by_its_id(client):
     assert len(jobs) == 5
     for job in [*jobs, *[each.job async for each in client.schedules()]]:
         assert (job.payload["args"], job.summary) == (MASKED, "order=7, card=***")
-        assert (await client.job(job.job_id)).payload["args"]["card"] == CARD
+        assert (await client.job(job.job_id, show_sensitive=True)).payload["args"]["card"] == CARD
 
 
 @pytest.mark.parametrize("size", [0, 100_000], ids=["small payload", "large payload"])
@@ -90,7 +90,7 @@ async def test_keys_and_tags_that_repeat_the_value_are_masked_but_keep_working(c
     [listed] = [each async for each in client.jobs(tag=CARD)]
     assert (listed.idempotency_key, listed.tags) == ("pay ***", ("***", "eu"))
     assert again.job_id == first.job_id
-    assert (await client.job(first.job_id)).idempotency_key == f"pay {CARD}"
+    assert (await client.job(first.job_id, show_sensitive=True)).idempotency_key == f"pay {CARD}"
 
 
 async def test_conflict_does_not_quote_a_key_that_repeats_the_value(client):
@@ -217,7 +217,7 @@ async def test_update_with_the_tags_from_a_list_keeps_their_values(client):
     await client.create(payload={"task": "mail", "args": args, "sensitive": ["to"]}, tags=tags)
     (listed,) = [job async for job in client.jobs()]
     await client.update_job(listed.job_id, tags=[*listed.tags, "seen"])
-    assert set((await client.job(listed.job_id)).tags) == {*tags, "seen"}
+    assert set((await client.job(listed.job_id, show_sensitive=True)).tags) == {*tags, "seen"}
 
 
 async def test_show_sensitive_works_for_an_updated_job_whose_header_is_masked(client):

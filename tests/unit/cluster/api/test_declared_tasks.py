@@ -256,7 +256,7 @@ async def test_a_job_made_by_hand_keeps_its_options_but_is_masked(name):
             assert CARD not in listed
         found = await nodes.admin("GET", f"/v1/history/executions?state=any&q=card={CARD}")
         assert found["executions"] == []
-        job = await nodes.admin("GET", f"/v1/jobs/{job_id}")
+        job = await nodes.admin("GET", f"/v1/jobs/{job_id}", prefer="sensitive=shown")
         assert (job["retry"]["max_attempts"], job["payload"]["args"]) == (5, ARGS)
         assert b"sensitive" in stored(nodes, job_id)[0][-1]  # which outlasts the declaration
         await nodes.admin("PATCH", f"/v1/jobs/{job_id}", {"payload": payload})
@@ -275,11 +275,11 @@ async def test_jobs_that_are_older_than_the_declaration_are_masked(note):
     lists = ("jobs", "executions", "history/executions?state=any", "schedules", "workers")
     singles = (f"jobs/{job.job_id}", "jobs/by-name/renew", "jobs/by-name/flow")
     for target in (*lists, *singles):
-        reply = await nodes.ask(ADMIN, "GET", f"/v1/{target}", prefer="sensitive=masked")
+        reply = await nodes.ask(ADMIN, "GET", f"/v1/{target}")
         assert (reply.status, CARD in str(reply.body)) == (200, False), target
         assert note or "***" in str(reply.body), target
     for target in singles:
-        assert CARD in str(await nodes.admin("GET", f"/v1/{target}"))
+        assert CARD in str(await nodes.admin("GET", f"/v1/{target}", prefer="sensitive=shown"))
     assert len([one async for one in client.audit_log(action="revealArguments")]) == len(singles)
 
 

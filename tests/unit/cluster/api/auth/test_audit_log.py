@@ -180,10 +180,10 @@ async def test_sensitive_argument_is_revealed_only_with_an_audit_entry():
     await nodes.admin("GET", f"/v1/jobs/{plain['job_id']}")
     for path in (f"/v1/jobs/{job['job_id']}", "/v1/jobs/by-name/nightly"):
         before = await entries(nodes, "action=reveal")
-        assert CARD not in repr(await nodes.admin("GET", path, prefer="sensitive=masked"))
+        assert CARD not in repr(await nodes.admin("GET", path))
         assert await entries(nodes, "action=reveal") == before
         for _ in range(2):
-            assert CARD in repr(await nodes.admin("GET", path))
+            assert CARD in repr(await nodes.admin("GET", path, prefer="sensitive=shown"))
     found = [(one["actor"], one["job_ids"]) for one in await entries(nodes, "action=reveal")]
     assert found == [("root", [named["job_id"]]), ("root", [job["job_id"]])]
 

@@ -1,4 +1,4 @@
-"""A sensitive argument is used in every option that can have it, and no endpoint shows it."""
+"""A sensitive argument is used in every option that can have it, and shown only on request."""
 
 import asyncio
 import base64
@@ -13,6 +13,7 @@ from typing import Any
 from urllib.parse import unquote
 
 import pydantic
+from msgspec.structs import replace
 
 from support.archive.history_nodes import history_nodes  # noqa: F401
 from support.auth_nodes import ADMIN, HOURLY, read_stream, sample
@@ -31,6 +32,7 @@ from timeball.client import (
 from timeball.client.agents.named_limits import ModelLimits
 from timeball.client.api.current import working_with
 from timeball.client.messages import Batch, NewTaskJob
+from timeball.client.runners.job_command import Command
 from timeball.client.tasks.options import CallOptions, TaskKeywords
 from timeball.cluster.api.routes import ENDPOINTS
 
@@ -172,6 +174,42 @@ async def parent(secret: dict[str, Any]) -> None:
                 await run.hold_limit(limit, DAY)
 
 
+async def use_other_values(nodes):
+    """Leave jobs whose keys repeat a secret that is not, or no longer, among their arguments."""
+    client = nodes.client()
+    repeats = {"concurrency_key": texts(255)[1], "partition_key": texts(255)[2], "tags": texts(64)}
+    job = {"queue": "edited", "payload": pay.envelope(SECRET), "retry": {"max_attempts": 1}}
+    job |= repeats | {"on_end": {"task": "after", "queue": "idle", **repeats}}
+    job["payload"] = replace(job["payload"], headers={"token": texts(400)[0]})
+    rerun, updated = [await nodes.admin("POST", "/v1/jobs", job) for _ in range(2)]
+    await client.update_job(updated["job_id"], payload=pay.envelope({}))
+    await client.cancel(updated["job_id"])
+    # A worker in another language masks nothing itself, and its child takes the parent's key.
+    (lease,) = (await client.claim(queue="edited", worker="raw")).executions
+    hold = {"execution_id": lease.execution_id, "token": lease.token}
+    child = {"name": "child", "kind": "call", "inherit": True}
+    child["job"] = {"queue": "idle", "payload": {"task": "unmarked"}}
+    await nodes.admin("POST", "/v1/executions/checkpoint", {"items": [hold | child]})
+    report = dict.fromkeys(["message", "backtrace", "output"], repr(SECRET))
+    report["warnings"] = [repr(SECRET)]
+    await nodes.admin("POST", "/v1/executions/fail", {"items": [hold | report]})
+    copy = await client.rerun(rerun["job_id"], {"secret": "another"})
+    await client.cancel(copy.job_id)
+    await client.rerun(copy.job_id, {"secret": "a third"})
+
+
+async def use_variables(nodes):
+    """Leave a schedule as an import does, with a run that has printed its variables."""
+    env = {f"V{place}": str(value) for place, value in enumerate(values_of(SECRET))}
+    job = {"queue": "cron", "payload": Command("env", env=env).payload(), "schedule": HOURLY}
+    job["retry"] = {"max_attempts": 1}
+    named = await nodes.admin("PUT", "/v1/jobs/by-name/cron", job)
+    await nodes.admin("POST", f"/v1/jobs/{named['job_id']}/trigger")
+    (run,) = (await nodes.client().claim(queue="cron", worker="raw", wait_ms=1_000)).executions
+    report = {"token": run.token, "message": repr(env), "output": repr(env)}
+    await nodes.admin("POST", f"/v1/executions/{run.execution_id}/fail", report)
+
+
 async def use_every_option(nodes, client):
     """Use each in a job, a call by name, a workflow and both kinds of schedule, where allowed."""
     steps = []
@@ -208,6 +246,8 @@ async def populate(nodes):
         message = {"execution_id": waiting.execution_id, "name": "why", "message_id": "m"}
         await nodes.admin("POST", "/v1/requests", message)
         await nodes.admin("POST", "/v1/messages", message | {"name": "unread", "message_id": "n"})
+        await use_variables(nodes)
+        await use_other_values(nodes)
         await asyncio.sleep(10)
         first = {"queue": "pay", "payload": pay.envelope(SECRET, fails=True), "retry": Retry(1)}
         steps = {"a": first, "b": first | {"queue": "idle", "after": ["a"], "when": "always"}}
@@ -272,6 +312,8 @@ def leaks_in(body):
 
 UNMASKED = {"claimExecutions", "takeBackup", "previewTask"}
 """Workers and backups need the values, and a preview returns the caller's own."""
+ON_REQUEST = {"getJob", "getNamedJob", "getDelivery"}
+SHOWN = "sensitive=shown"
 NEED_OTHER_NODES = {"addMember", "moveMember", "removeMember"}
 """They know nothing of jobs, and only refuse here."""
 BODIES = {
@@ -297,7 +339,7 @@ async def all_objects(nodes):
         "{job_id}": ("job_id", {each["job_id"] for each in jobs}),
         "{workflow_id}": ("workflow_id", [each["workflow_id"] for each in workflows]),
         "limits/{name}": ("limit", ["plain", "hashed"]),
-        "by-name/{name}": ("name", ["nightly", "flow"]),
+        "by-name/{name}": ("name", ["nightly", "flow", "cron"]),
         "nodes/{name}": ("name", ["a"]),
     }
 
@@ -326,6 +368,10 @@ async def requests_to(nodes, endpoint, ids, objects):
     return [("GET", target, None) for target in targets]
 
 
+async def body_of(reply):
+    return await read_stream(reply) if reply.response.stream else reply.response.body
+
+
 def has_data(endpoint, reply, body):
     """A page must have items."""
     if endpoint.method == "GET" and isinstance(reply.body, dict) and endpoint.id[:3] != "get":
@@ -334,29 +380,33 @@ def has_data(endpoint, reply, body):
 
 
 @virtual
-async def test_no_masked_response_shows_a_sensitive_argument(history_nodes, caplog):  # noqa: F811
+async def test_sensitive_argument_is_shown_only_where_it_was_asked_for(history_nodes, caplog):  # noqa: F811
     nodes = history_nodes(keep=20)
     ids = await populate(nodes) | await new_targets(nodes, "first")
     cancelled = await new_targets(nodes, "cancelled")
     await nodes.admin("POST", f"/v1/workflows/{cancelled['workflow_id']}/cancel")
     objects = await all_objects(nodes)
-    leaks, empty = {}, {}
+    leaks, empty, asked = {}, {}, set()
+    reader = await nodes.create_key("prometheus", "read")
     reads = [each for each in ENDPOINTS if each.method == "GET"]
     logs = [each for each in reads if each.id in ("listAudit", "followEvents")]
     writes = sorted((x for x in ENDPOINTS if x not in reads), key=lambda x: x.method == "DELETE")
     for endpoint in (*reads, *writes, *logs):
         bodies, responded = [], False
         for request in await requests_to(nodes, endpoint, ids, objects):
-            reply = await nodes.ask(ADMIN, *request, prefer="sensitive=masked")
-            bodies.append(
-                await read_stream(reply) if reply.response.stream else reply.response.body
-            )
+            reply = await nodes.ask(ADMIN, *request)
+            bodies.append(await body_of(reply))
             responded |= has_data(endpoint, reply, bodies[-1])
+            if endpoint.method == "GET":
+                bodies.append(await body_of(await nodes.ask(reader, *request, prefer=SHOWN)))
+                if leaks_in(await body_of(await nodes.ask(ADMIN, *request, prefer=SHOWN))):
+                    asked.add(endpoint.id)
         if found := leaks_in(b"\n".join(bodies)):
             leaks[endpoint.id] = found
         if not responded:
             empty[endpoint.id] = bodies[0][:250]
 
     assert leaks.keys() == UNMASKED, leaks
+    assert asked == ON_REQUEST
     assert empty.keys() == NEED_OTHER_NODES, empty
     assert leaks_in(caplog.text.encode()) == []
