@@ -15,6 +15,7 @@ from yarl import URL
 from timeball import _names
 from timeball._names import AddressInfo
 from timeball.client.runtime.directory_layout import is_directory
+from timeball.client.runtime.release import VERSION
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Reply, Send
 from timeball.client.transport.injected import raise_if_injected
@@ -49,7 +50,7 @@ class Endpoint(NamedTuple):
         # `Response` cannot decompress, so a proxy is asked not to compress.
         headers = (
             f"Host: {url.host_port_subcomponent}\r\n"
-            "User-Agent: timeball-python\r\n"
+            f"User-Agent: timeball-python/{VERSION}\r\n"
             "Accept-Encoding: identity\r\n"
         )
         return cls(url.raw_host, url.port, url.scheme == "https", url.raw_path.rstrip("/"), headers)

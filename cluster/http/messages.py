@@ -128,16 +128,15 @@ def render_chunk(part: bytes) -> bytes:
     return b"%x\r\n%b\r\n" % (len(part), part)
 
 
-def render_head(request: Request, response: Response, date: str, keep_alive: bool) -> bytes:
-    """Render a response head, omitting `date` if it is empty.
+def render_head(request: Request, response: Response, common_lines: str, keep_alive: bool) -> bytes:
+    """Render a response head, whose first headers are the `common_lines`.
 
     A stream to a client that does not accept chunks ends with the connection.
     """
     # This runs for every response, and mypyc compiles the writer's calls to plain C.
     head = StringWriter()
     head.write(_STATUS_LINES.get(response.status) or f"HTTP/1.1 {response.status} \r\n")
-    if date:
-        _write_header(head, "Date", date)
+    head.write(common_lines)
     if response.content_type:
         _write_header(head, "Content-Type", response.content_type)
         head.write(_VARY)

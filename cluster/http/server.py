@@ -9,7 +9,7 @@ import logging
 import socket
 import sys
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from email.utils import formatdate
 from typing import cast
 
@@ -62,10 +62,11 @@ class HttpServer(ConnectionOwner):
         requests: BufferPool | None = None,
         responses: BufferPool | None = None,
         tls: ServerTls | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> None:
         """Without a clock, responses have no Date header (RFC 9110, section 6.6.1).
 
-        With `dual_stack`, the host `::` accepts IPv4 too.
+        With `dual_stack`, the host `::` accepts IPv4 too. Every response has the `headers`.
         """
         self.application = application
         self._rules = application.request_rules()
@@ -96,7 +97,10 @@ class HttpServer(ConnectionOwner):
         self.responses = responses or BufferPool()
         self._progress: asyncio.Event | None = None
         """Exists while a caller waits for connections to finish."""
-        self._date = ""
+        self._fixed_lines = "".join(
+            f"{name}: {value}\r\n" for name, value in (headers or {}).items()
+        )
+        self._dated_lines = ""
         self._date_s = -1
 
     @property
@@ -228,15 +232,15 @@ class HttpServer(ConnectionOwner):
                     del self._by_peer[connection.peer]
         self.notify_progress()
 
-    def http_date(self) -> str:
-        """Return the value of the Date header, or "" without a clock."""
+    def common_lines(self) -> str:
+        """Return the header lines of every response. They are rendered once a second."""
         if self._wall_clock_ms is None:
-            return ""
+            return self._fixed_lines
         now_s = self._wall_clock_ms() // 1000
         if now_s != self._date_s:
             self._date_s = now_s
-            self._date = formatdate(now_s, usegmt=True)
-        return self._date
+            self._dated_lines = f"Date: {formatdate(now_s, usegmt=True)}\r\n{self._fixed_lines}"
+        return self._dated_lines
 
     async def _wait_until(self, reached: Callable[[], bool], timeout_s: float) -> bool:
         try:

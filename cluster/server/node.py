@@ -199,6 +199,7 @@ class Node:
             requests=BufferPool(memory.requests),
             responses=responses,
             tls=None if tls is None else ServerTls(tls.http_server_context, tls.accepts_plain),
+            headers={"Timeball-Release": build_info.version()},
         )
         self._add_metrics()
 

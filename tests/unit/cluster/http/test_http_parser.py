@@ -181,7 +181,7 @@ def test_connect_request_with_a_body_is_rejected() -> None:
 
 def test_response_head_contains_the_status_line_and_given_headers() -> None:
     response = Response(status=201, body=b"12", content_type="text/plain", headers={"A": "é"})
-    assert render_head(Request("GET", "/"), response, "now", False) == (
+    assert render_head(Request("GET", "/"), response, "Date: now\r\n", False) == (
         b"HTTP/1.1 201 Created\r\nDate: now\r\nContent-Type: text/plain\r\n"
         b"Vary: Accept, Content-Type, Prefer\r\n"
         b"Connection: close\r\nContent-Length: 2\r\nA: \xc3\xa9\r\n\r\n"
