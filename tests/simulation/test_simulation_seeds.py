@@ -113,7 +113,7 @@ def test_simulation_runs_include_every_durable_operation():
         *("checkpoints", "repeated writes", "stale writes", "sleeps", "snoozes", "ended sleeps"),
         *("messages received", "retried messages", "timeouts", "races with a timeout"),
         *("children", "failed calls", "cancelled children", "restarts", "waits inspected"),
-        *("replays", "replays from a checkpoint", "time repairs", "writes before the upgrade"),
+        *("replays", "replays from a checkpoint", "time repairs"),
         *("clean-ups", "held keys", "renewals", "annotations"),
     }
     for seed in range(20):

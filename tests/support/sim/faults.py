@@ -62,7 +62,7 @@ BYTES_PER_S = (125_000_000, 1_250_000, 125_000)
 """The bandwidth of the links between nodes while they are not throttled."""
 
 LEAP, UPGRADE = "leap", "upgrade"
-"""All clocks are ahead for a while; a node restarts with support for the latest feature level."""
+"""All clocks are ahead for a while; a node of the previous release restarts on this one."""
 LEAP_MS = 200_000
 """Less than the time for which request ids are remembered."""
 

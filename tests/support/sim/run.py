@@ -71,7 +71,7 @@ from timeball.client import messages
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Halted, SnapshotInProgress
 from timeball.cluster.state.schema import workflows as workflow_limits
-from timeball.cluster.state.schema.feature_levels import DURABLE_TASKS
+from timeball.cluster.state.schema.feature_levels import SERVED_LEVEL
 
 SETTLE_S = 90.0
 """How long the cluster has to finish all due work after the last fault."""
@@ -187,7 +187,6 @@ class Simulation:
         self._submitters: list[Any] = []
         self.limited = 0
         """Leases that were checked against the limits of their queue."""
-        self.old_overlap_index = 0
         self.owed_cleanups: dict[tuple[int, int], bool] = {}
         self.previous_successes = PreviousSuccesses(self.history.counts)
         self._injector = Injector(self, self._new_rng())
@@ -241,7 +240,7 @@ class Simulation:
                 place.dispatch = msgspec.structs.replace(place.dispatch, **few)
             place.skew_ms, place.in_service = skew_ms, name in first
             if plan.has(UPGRADE) and name in first:
-                place.level = DURABLE_TASKS - 1
+                place.level = SERVED_LEVEL
             places[name] = place
         return places
 

@@ -11,8 +11,6 @@ from support.sim.checks.entries import unwrapped
 from support.sim.clients.base import Client, Environment
 from timeball.client import messages
 from timeball.cluster.state.machine import ApplyResult, StateMachine
-from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.state.schema.durable import Activity
 from timeball.cluster.state.schema.operations import (
     NUMBERED_PER_ENTRY,
     ActOnExecution,
@@ -21,7 +19,6 @@ from timeball.cluster.state.schema.operations import (
     EarlyClaim,
     SetClusterPaused,
     SkipExpired,
-    WriteCheckpoints,
     decode_entry,
 )
 from timeball.cluster.state.schema.results import ItemResult
@@ -59,7 +56,7 @@ class Maintainer(Client):
 
     async def _switch(self, verb: str) -> bool:
         answer = await self.insist("POST", f"/v1/cluster/{verb}", messages.ClusterPauseChanged)
-        if isinstance(answer, messages.Problem) and "needs feature level" not in answer.detail:
+        if isinstance(answer, messages.Problem):
             self.around.violated(f"cluster pause: {verb} was refused: {answer.detail}")
         self.around.log("cluster", verb)
         return isinstance(answer, messages.ClusterPauseChanged)
@@ -71,7 +68,6 @@ class PauseChecker:
     def __init__(self, counts: Counter[str]) -> None:
         self._counts = counts
         self._index = 0
-        self._level = 0
         self._before: dict[int, bool] | None = None
         """If the cluster was paused after the previous entry: whether each lease was idle."""
 
@@ -81,8 +77,6 @@ class PauseChecker:
         """Return the violations of the entry at `index`."""
         before = self._before if applied.previous == self._index else None  # or it was installed
         self._index, self._before = index, None
-        is_still = self._level >= feature_levels.STILL_PAUSE
-        self._level = state.level
         if state.cluster_paused_ms:
             leased = state.leased.items()
             self._before = {token: x.is_idle for token, x in leased if not x.job.options.workflow}
@@ -101,9 +95,8 @@ class PauseChecker:
                 if any(token // NUMBERED_PER_ENTRY == index for token in tokens):
                     yield "cluster pause: a claim is granted"
         if before is not None and not switches:
-            if is_still:
-                yield from self._check_cleanups(state, operations, applied)
-            yield from self._compare(before, set() if is_still else _reported_active(operations))
+            yield from self._check_cleanups(state, operations, applied)
+            yield from self._compare(before)
 
     def _check_cleanups(self, state: StateMachine, operations, applied) -> Iterator[str]:
         for operation, result in zip(operations, applied.results, strict=True):
@@ -116,18 +109,12 @@ class PauseChecker:
                     if ended is not None and ended.cancel_requested:
                         yield f"cluster pause: the clean-up of {name} has expired"
 
-    def _compare(self, before: dict[int, bool], active: set[int]) -> Iterator[str]:
+    def _compare(self, before: dict[int, bool]) -> Iterator[str]:
         """Find what any operation has started."""
         if self._before is None:
             yield "cluster pause: it has ended without a resume"
         for token, is_idle in (self._before or {}).items():
             if token not in before:
                 yield f"cluster pause: lease {token} is granted"
-            elif before[token] and not is_idle and token not in active:
+            elif before[token] and not is_idle:
                 yield f"cluster pause: the idle lease {token} goes on"
-
-
-def _reported_active(operations) -> set[int]:
-    """Return the leases whose worker reports that the task has gone on, and asks for nothing."""
-    writes = (one for one in operations if isinstance(one, WriteCheckpoints))
-    return {item.token for one in writes for item in one.items if item.activity is Activity.ACTIVE}

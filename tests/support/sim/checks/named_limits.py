@@ -25,7 +25,6 @@ from timeball.cluster.state.model.records import Execution, Outcome, definition_
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.bounds import MAX_LOOKAHEAD_MS
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus
-from timeball.cluster.state.schema.feature_levels import UNLIMITED_CLEANUPS
 from timeball.cluster.state.schema.named_limits import (
     NO_OVERRIDE,
     Allowance,
@@ -253,7 +252,7 @@ class NamedLimitsChecker:
 
     def _is_exempt(self, execution: Execution) -> bool:
         """The lease of a clean-up uses only what it acquires itself."""
-        return execution.cleans_up and self.state.level >= UNLIMITED_CLEANUPS
+        return execution.cleans_up
 
     def _uses_of(self, execution: Execution) -> Uses:
         """Return the uses of a new lease. No edit of a schedule changes those of a started run."""

@@ -9,13 +9,11 @@ from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.previous_success import previous_success_of
 from timeball.cluster.state.model.records import Execution, Job, JobState
-from timeball.cluster.state.schema.feature_levels import PREVIOUS_SUCCESS
 
 
 class PreviousSuccesses:
     """The value is exact, except that a run which is created behind a success may get an older one.
 
-    So may a run after a success below the feature level, if retention has left no trace of that.
     A job may go on from the last success of a finished one with its name; see `_may_go_on`.
     """
 
@@ -45,7 +43,6 @@ class PreviousSuccesses:
             for one in applied.touched
             if isinstance(one, Execution) and one.job.recurrence is not None
         }
-        is_known = state.level >= PREVIOUS_SUCCESS
         for kind, _, _, job, nominal_ms, *_ in applied.events if runs else ():
             if (name := (job, nominal_ms)) not in runs:
                 continue
@@ -55,10 +52,10 @@ class PreviousSuccesses:
                 is_behind = max(successes, default=-1) >= nominal_ms
                 self._behind[name] = set(successes) if is_behind else set()
             elif kind == EventKind.SUCCEEDED:
-                successes[nominal_ms] = is_known
+                successes[nominal_ms] = True
             elif kind == EventKind.LEASED:
                 if name not in self._allowed:
-                    self._allowed[name] = self._expected(name) if is_known else {None}
+                    self._allowed[name] = self._expected(name)
                 if not runs[name].finished_ms:
                     yield from self._judge(name, previous_success_of(runs[name]))
 
@@ -93,4 +90,4 @@ def _may_go_on(earlier: Job, job: Job) -> bool:
     if job.created_ms <= former.until_ms and not is_used_up:
         return True
     start_ms = job.recurrence.timetable.start_ms
-    return start_ms > 0 and former.start_ms - start_ms in (0, 1)  # level 18 added a millisecond
+    return start_ms > 0 and former.start_ms == start_ms

@@ -23,12 +23,10 @@ def find_violations(
     index: int,
     entry: bytes,
     touched: list[Any],
-    old_overlap_index: int,
     owed_cleanups: dict[tuple[int, int], bool],
 ) -> Iterator[str]:
     """Return the violations. `touched` are the records changed by the entry at `index`.
 
-    The entries up to `old_overlap_index` were applied below the level `OVERLAP_WITH_TRIGGERS`.
     `owed_cleanups` records whether an execution's job had a clean-up when it was asked to stop. A
     later edit of its schedule does not add one.
     """
@@ -61,7 +59,7 @@ def find_violations(
                 f" timetable is paused at {state.log_time_ms}"
             )
         elif isinstance(record, Job):
-            waiting = _waiting(state, record, old_overlap_index)
+            waiting = _waiting(state, record)
             if waiting:
                 yield f"overlap: {record.id}: {waiting} wait under {record.timetable.overlap}"
 
@@ -167,12 +165,11 @@ def _made_in_a_pause(state: StateMachine, execution: Execution) -> bool:
     )
 
 
-def _waiting(state: StateMachine, job: Job, old_overlap_index: int) -> list[int]:
+def _waiting(state: StateMachine, job: Job) -> list[int]:
     """Return the nominal times that wait behind another of their job, if there are too many.
 
     Backfills, catch-up runs and times that are not reached yet do not count. A job whose rule may
-    have changed, or that had a dead letter replayed, is not checked. The rule of the early levels
-    lets a late timetable add a run in front of a triggered one, and every release must apply it so.
+    have changed, or that had a dead letter replayed, is not checked.
     """
     recurrence = job.recurrence
     if recurrence is None or job.version > 1 or recurrence.timetable.overlap not in MAY_WAIT:
@@ -188,10 +185,6 @@ def _waiting(state: StateMachine, job: Job, old_overlap_index: int) -> list[int]
         e.nominal_ms
         for e in planned
         if recurrence.caught_up_ms < e.nominal_ms < recurrence.planned_ms
-        and not (
-            e.sequence // NUMBERED_PER_ENTRY <= old_overlap_index
-            and any(t.sequence < e.sequence and e.due_ms < t.due_ms for t in triggered)
-        )
     ]
     goes_first = not begun and unbegun[:1] and unbegun[0].nominal_ms in new
     waiting = len(new) - bool(goes_first)

@@ -17,7 +17,6 @@ from support.sim.checks.turns import TurnChecker
 from support.sim.node import Place, SimNode
 from timeball.cluster.raft.errors import ConsensusError, Corrupted
 from timeball.cluster.raft.observer import Applied, Observer
-from timeball.cluster.state.schema.feature_levels import OVERLAP_WITH_TRIGGERS
 
 if TYPE_CHECKING:
     from support.sim.run import Simulation
@@ -53,15 +52,12 @@ class Witness(Observer):
         for execution, need, refused, *_ in state.durable.shortages:
             if need.size and refused:
                 self._run.web.holders.found_no_room(execution.token)
-        if state.level < OVERLAP_WITH_TRIGGERS:
-            self._run.old_overlap_index = max(self._run.old_overlap_index, index)
         lines = list(
             find_violations(
                 state,
                 index,
                 entry,
                 applied.touched,
-                old_overlap_index=self._run.old_overlap_index,
                 owed_cleanups=self._run.owed_cleanups,
             )
         )

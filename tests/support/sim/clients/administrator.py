@@ -17,7 +17,6 @@ from typing import Any
 from support.sim.clients.base import ADMINISTERED, BULK_QUEUES, Client, Environment
 from timeball.client import messages
 from timeball.cluster.background.bulk_runner import STEP_EXECUTIONS
-from timeball.cluster.state.schema.feature_levels import CONFIRMED_BACKUPS
 
 DAY_MS = 86_400_000
 DEAD_LETTERS = 8
@@ -206,17 +205,13 @@ class Administrator(Client):
             self.name, "sim", messages.QueueSettings(max_concurrency=limit)
         )
         request = messages.QueueDeclarations((declared,))
-        (result,) = (
-            await self._send("POST", "/v1/queues", messages.SchedulesDeclared, request)
-        ).results
+        await self._send("POST", "/v1/queues", messages.SchedulesDeclared, request)
         queue = await self._read(path, messages.QueueDetails)
-        if queue.overridden:  # below `LASTING_OVERRIDES`, the declaration lifts the override
+        if queue.overridden:
             expect("the overridden limit", queue.max_concurrency, limit + 1)
-        if queue.overridden and result.status != "refused":
             reset = messages.QueueUpdate(reset=True)
             queue = await self._send("PATCH", path, messages.QueueDetails, reset)
-        if result.status != "refused":  # the feature level may be too low
-            expect("the declared limit", queue.max_concurrency, limit)
+        expect("the declared limit", queue.max_concurrency, limit)
         self._queue_version = queue.version
 
     async def _worker(self) -> None:
@@ -227,12 +222,9 @@ class Administrator(Client):
             expect(verb, worker.instruction, instruction)
 
     async def _backup(self) -> None:
-        if (
-            await self._read("/v1/cluster", messages.ClusterView)
-        ).feature_level >= CONFIRMED_BACKUPS:
-            await self._send("POST", "/v1/cluster/backup/confirm", messages.BackupConfirmed)
-            view = await self._read("/v1/cluster", messages.ClusterView)
-            expect("a backup is recorded", isinstance(view.last_backup_age_ms, int), True)
+        await self._send("POST", "/v1/cluster/backup/confirm", messages.BackupConfirmed)
+        view = await self._read("/v1/cluster", messages.ClusterView)
+        expect("a backup is recorded", isinstance(view.last_backup_age_ms, int), True)
 
 
 class BulkAdministrator(Administrator):

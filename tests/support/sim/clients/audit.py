@@ -23,10 +23,8 @@ from support.sim.node import SIGN_ON, Place
 from timeball.client import After
 from timeball.client.errors import IncompleteHistoryWarning, NotFound
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema.feature_levels import AUDIT_LOG, AUDITED_DROPS, AUDITED_PEOPLE
 
 MEAN_PAUSE_S = 1.0
-_LARGEST_ENTRY = 50_000
 _PERSON = "operator@example.com"
 
 
@@ -47,8 +45,6 @@ class AuditWorkload:
         self.ended = asyncio.Event()
         self._urls = urls_of(places)
         self._token = _token() if any(one.settings.auth for one in places) else None
-        self._level = 0
-        self._was_full = False
         self._dropped: Counter[str] = Counter()
         self._acknowledged: set[tuple[str, str]] = set()
 
@@ -62,25 +58,21 @@ class AuditWorkload:
         return [self]
 
     def applied(self, state: StateMachine) -> None:
-        """Note whether a small memory budget may have removed entries, and how many it counted."""
-        self._level = max(self._level, state.level)
+        """Note how many entries a small memory budget has removed."""
         self._dropped |= Counter({x.action: x.count for x in state.audit.dropped.values()})
-        if state.level < AUDITED_DROPS and state.audit.size:
-            self._was_full |= state.audit.size + _LARGEST_ENTRY > state.memory.limit // 32
 
     async def _run(self) -> None:
         around = self.around
         has_leftovers = False
         while around.true_ms() < around.ends_ms:
             try:
-                if self._level >= AUDIT_LOG:
-                    await self._act()
+                await self._act()
             except (*TEMPORARY, NotFound):
                 has_leftovers = True
             await asyncio.sleep(self.rng.uniform(0, 2 * MEAN_PAUSE_S))
         while not (around.is_calm if has_leftovers else around.honest):  # noqa: ASYNC110
             await asyncio.sleep(0.5)
-        while self._level >= AUDIT_LOG:
+        while True:
             with contextlib.suppress(*TEMPORARY):
                 if has_leftovers:
                     await self._cancel_leftovers()
@@ -90,9 +82,9 @@ class AuditWorkload:
         self.ended.set()
 
     async def _act(self) -> None:
-        client, is_audited = self._client, self._token and self._level >= AUDITED_PEOPLE
+        client = self._client
         job = await client.create(queue=AUDITED, schedule=After(86_400_000))
-        if is_audited:
+        if self._token:
             self._acknowledged.add(("createJob", job.job_id))
         await client.pause_execution(job.execution_id)
         self._acknowledged.add(("pauseExecution", job.job_id))
@@ -123,5 +115,5 @@ class AuditWorkload:
         if repeated := [action for action, count in found.items() if count > 1]:
             self.around.violated(f"audit_twice: {repeated[:3]} are in the log more than once")
         missing = sorted(self._acknowledged - set(found))
-        if not self._was_full and Counter(action for action, _ in missing) - self._dropped:
+        if Counter(action for action, _ in missing) - self._dropped:
             self.around.violated(f"audit_lost: {missing[:3]} are not in the log")

@@ -76,14 +76,11 @@ class Debouncer(Client):
 
     async def _create(self, job: messages.NewJob) -> str | None:
         """Retry until the outcome is known. Return None if there is no room."""
-        while True:
-            answer = await self.insist("POST", "/v1/jobs", messages.JobCreated, job)
-            if isinstance(answer, messages.JobCreated):
-                return answer.execution_id
-            if "feature level" not in answer.detail:
-                self.expect_full(answer, "a debounced submit")
-                return None
-            await asyncio.sleep(0.5)
+        answer = await self.insist("POST", "/v1/jobs", messages.JobCreated, job)
+        if isinstance(answer, messages.JobCreated):
+            return answer.execution_id
+        self.expect_full(answer, "a debounced submit")
+        return None
 
     async def _claim(self) -> None:
         while True:

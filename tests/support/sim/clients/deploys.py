@@ -47,7 +47,7 @@ from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Outcome
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.declarations import TaskDeclaration
-from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
+from timeball.cluster.state.schema.feature_levels import SERVED_LEVEL
 
 VERSIONS = ("1", "2", "3")
 MEAN_PAUSE_S = 1.0
@@ -277,7 +277,7 @@ class DeployWorkload:
 
     async def _run(self) -> None:
         around = self.around
-        while not around.honest and self._state.level < SUPPORTED_LEVEL:  # noqa: ASYNC110
+        while not around.honest and self._state.level < SERVED_LEVEL:  # noqa: ASYNC110
             await asyncio.sleep(0.5)
         number = 0
         while around.true_ms() < around.ends_ms:

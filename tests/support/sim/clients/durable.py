@@ -10,14 +10,7 @@ from typing import Any
 
 from support.sim.checks.durable import DurableChecker, Run
 from support.sim.clients.base import DURABLE, Client
-from support.sim.clients.durable_worker import (
-    MESSAGE_NAMES,
-    Program,
-    Step,
-    is_below_level,
-    job_of,
-    random_program,
-)
+from support.sim.clients.durable_worker import MESSAGE_NAMES, Program, Step, job_of, random_program
 from timeball.client import messages
 
 CANCELLED_SHARE = 0.15
@@ -42,13 +35,8 @@ class DurableClient(Client):
         super().__init__(checker.around, name, rng)
         self.checker = checker
 
-    async def send(self, method: str, path: str, kind: Any, body: Any = None) -> Any:
-        while is_below_level(answer := await self.insist(method, path, kind, body)):  # noqa: ASYNC110
-            await asyncio.sleep(1)
-        return answer
-
     async def read(self, path: str, kind: Any, query: str = "") -> Any:
-        return await self.send("GET", f"/v1/executions{path}?consistency=strong{query}", kind)
+        return await self.insist("GET", f"/v1/executions{path}?consistency=strong{query}", kind)
 
     async def read_one(self, execution_id: str, part: str, kind: Any, query: str = "") -> Any:
         """Read an execution or a part of it. Raises Gone."""
@@ -127,7 +115,7 @@ class Director(DurableClient):
         if rng.random() < (DEADLINE_SHARE if cancel_ms is None else 0.5):
             key, cancel_ms = {**key, "deadline_ms": rng.randint(1, 4_000)}, None
         job = job_of(program, idempotency_key=label, limits=self.around.limit_uses(), **key)
-        created = await self.send("POST", "/v1/jobs", messages.JobCreated, job)
+        created = await self.insist("POST", "/v1/jobs", messages.JobCreated, job)
         if isinstance(created, messages.Problem):
             self.expect_full(created, label)
             del self.checker.runs[label]
@@ -139,7 +127,7 @@ class Director(DurableClient):
         if self.rng.random() >= KEYED_SHARE:
             return False
         limit = messages.QueueUpdate(max_concurrency_per_key=1)
-        answer = await self.send("PATCH", f"/v1/queues/{DURABLE}", messages.QueueDetails, limit)
+        answer = await self.insist("PATCH", f"/v1/queues/{DURABLE}", messages.QueueDetails, limit)
         self.checker.counts["held keys"] += isinstance(answer, messages.QueueDetails)
         return isinstance(answer, messages.QueueDetails)
 
@@ -206,7 +194,7 @@ class Director(DurableClient):
         if self.rng.random() < ((0.3 + is_over) if view.paused else PAUSE_RATE * (not is_over)):
             action = "resume" if view.paused else "pause"
             path = f"/v1/executions/{view.execution_id}/{action}"
-            answer = await self.send("POST", path, messages.PauseChanged)
+            answer = await self.insist("POST", path, messages.PauseChanged)
             self.checker.counts[f"{action}s"] += getattr(answer, "status", "") == "changed"
 
     async def _send_message(self, name: str) -> None:
@@ -218,7 +206,7 @@ class Director(DurableClient):
             **address, name=name, value=message_id, message_id=message_id
         )
         sent_ms = self.around.true_ms()
-        answer = await self.send("POST", "/v1/messages", messages.MessageSent, message)
+        answer = await self.insist("POST", "/v1/messages", messages.MessageSent, message)
         if self.is_full(answer):
             self._refused = None  # or it would stand in for the awaited message, which has room
             return
@@ -233,7 +221,7 @@ class Director(DurableClient):
 
     async def _repeat_message(self) -> None:
         message = self.rng.choice(self._stored)
-        answer = await self.send("POST", "/v1/messages", messages.MessageSent, message)
+        answer = await self.insist("POST", "/v1/messages", messages.MessageSent, message)
         self.checker.counts["retried messages"] += 1
         self._raise_if_gone(answer)
         if not (isinstance(answer, messages.MessageSent) and answer.duplicate):
@@ -249,18 +237,18 @@ class Director(DurableClient):
     async def _end_sleep(self, name: str | None) -> None:
         self._run.ended_sleeps.setdefault(name, self.around.true_ms())
         path = f"/v1/executions/{self._run.execution_id}/end-sleep"
-        answer = await self.send("POST", path, messages.SleepEnded, messages.EndSleep(name))
+        answer = await self.insist("POST", path, messages.SleepEnded, messages.EndSleep(name))
         self.checker.counts["ended sleeps"] += isinstance(answer, messages.SleepEnded)
 
     async def _cancel(self, job_id: str) -> None:
         body = messages.JobCancel(force=self.rng.random() < FORCED_SHARE)
-        await self.send("POST", f"/v1/jobs/{job_id}/cancel", messages.JobCancelled, body)
+        await self.insist("POST", f"/v1/jobs/{job_id}/cancel", messages.JobCancelled, body)
 
     async def _replay(self, dead: messages.ExecutionView) -> None:
         names = await self.read_checkpoints(self._run, dead)
         start = self.rng.choice(names) if names and self.rng.random() < 0.5 else None
         body, sent_ms = messages.Replay([dead.execution_id], start), self.around.true_ms()
-        answer = await self.send("POST", "/v1/dead/replay", messages.ReplayAnswers, body)
+        answer = await self.insist("POST", "/v1/dead/replay", messages.ReplayAnswers, body)
         if not isinstance(answer, messages.ReplayAnswers) or answer.results[0].status != "replayed":
             if self.is_full(answer) or self.around.history.may_be_gone(dead.execution_id):
                 raise Gone

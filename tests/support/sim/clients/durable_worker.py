@@ -78,10 +78,6 @@ def job_of(program: Program, **fields: Any) -> messages.NewJob:
     return messages.NewJob(queue=DURABLE, payload=payload, retry=_RETRY, **fields)
 
 
-def is_below_level(answer: Any) -> bool:
-    return isinstance(answer, messages.Problem) and "feature level" in answer.detail
-
-
 class DurableWorker(Client):
     """Claims durable executions, and runs each from the top."""
 
@@ -253,8 +249,6 @@ class _Attempt:
             elif result.verdict in ACKNOWLEDGED:
                 checker.wrote(item, result, checker.since(sent_ms))
                 self._stored[item.name] = result.checkpoint
-            elif is_below_level(result.problem):
-                checker.counts["drops before the upgrade"] += 1
             elif result.verdict == "refused":
                 self._worker.expect_full(result.problem, str(item))
             elif result.verdict == "unknown" and not self._may_be_gone():
@@ -286,12 +280,10 @@ class _Attempt:
         raise _Over
 
     async def _post(self, action: str, body: Any, kind: Any) -> list[Any]:
-        """Return the results; none if there was no response, or the upgrade is not complete."""
+        """Return the results; none if there was no response."""
         answer = await self._worker.ask("POST", f"/v1/executions/{action}", body, kind=kind)
         if isinstance(answer, kind):
             return answer.results
-        if is_below_level(answer):
-            self._checker.counts["writes before the upgrade"] += 1
-        elif answer is not None:
+        if answer is not None:
             self._worker.expect_full(answer, action)
         return []

@@ -21,7 +21,6 @@ from timeball.client.errors import Conflict
 from timeball.cluster.archive.storage.blocks import Blocks
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.erasures import RECORD
-from timeball.cluster.state.schema.feature_levels import ERASURES
 
 CUSTOMERS = 5
 MEAN_PAUSE_S = 0.5
@@ -37,7 +36,6 @@ class EraseWorkload:
         self.rng = random.Random(f"{seed}/eraser")
         self.ended = asyncio.Event()
         self._places = places
-        self._level = 0
         self._asked: set[tuple[str, str]] = set()
         self._erased: set[tuple[int, int]] = set()
 
@@ -51,7 +49,6 @@ class EraseWorkload:
 
     def applied(self, index: int, state: StateMachine) -> None:
         """Call this before the history learns of the entry."""
-        self._level = max(self._level, state.level)
         history = self.around.history
         for erasure in state.erasures.after(index - 1, index, 1):
             for identity in set(RECORD.iter_unpack(erasure.records)) - self._erased:
@@ -72,7 +69,7 @@ class EraseWorkload:
 
     async def _act(self, customer: int) -> None:
         rng, client = self.rng, self._client
-        if rng.random() < 0.7 or self._level < ERASURES:
+        if rng.random() < 0.7:
             job = NewJob(queue=ERASED, payload={"erasable": customer}, retry=Retry(2))
             await client.create_many([job] * rng.choice([1, 3]))
             return

@@ -13,7 +13,6 @@ from support.sim.clients.base import LIMITED, Client, Environment
 from support.sim.limit_uses import DECLARED, KEYS, MAX_COST, PARTNER, TENANT
 from timeball.client import messages
 from timeball.client.messages.key_secrets import key_digest
-from timeball.cluster.state.schema.feature_levels import NAMED_LIMITS
 
 MEAN_PAUSE_S = 1.0
 DELAY_S = 20.0
@@ -56,8 +55,7 @@ class LimitsOperator(Client):
         around = self.around
         limits = {**DECLARED, _OWN: messages.DeclaredLimit(_OWN, "app", 1)}
         while around.true_ms() < around.ends_ms:
-            if around.named_limits.state.level >= NAMED_LIMITS:
-                await self._declare(*limits.values())
+            await self._declare(*limits.values())
             if around.named_limits.state.limits.definitions.keys() >= limits.keys():
                 return True
             await asyncio.sleep(0.2)

@@ -29,7 +29,7 @@ from timeball.cluster.archive.commands import Export
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.rows import end_of
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
+from timeball.cluster.state.schema.feature_levels import SERVED_LEVEL
 
 MEAN_PAUSE_S = 2.0
 """Between two jobs, and between two conditions of the store."""
@@ -165,7 +165,7 @@ class StoreWorkload:
     async def _run(self) -> None:
         store.CURRENT.set(self.store)
         around = self.around
-        while not around.honest and not self._is_upgraded():  # noqa: ASYNC110
+        while not around.honest and not self._has_started():  # noqa: ASYNC110
             await asyncio.sleep(0.5)
         async with asyncio.TaskGroup() as group:
             group.create_task(self._disturb())
@@ -178,14 +178,14 @@ class StoreWorkload:
             await self._check_clean_up()
         for execution_id in self._results:
             await self._read(execution_id)
-        if self._is_upgraded():
+        if self._has_started():
             with contextlib.suppress(*TEMPORARY):
                 await self._client.reset_stores()
         self.ended.set()
 
-    def _is_upgraded(self) -> bool:
+    def _has_started(self) -> bool:
         nodes = [place.joined for place in self._places if place.joined]
-        return any(node.group.state.level == SUPPORTED_LEVEL for node in nodes)
+        return any(node.group.state.level >= SERVED_LEVEL for node in nodes)
 
     async def _pause(self) -> None:
         await asyncio.sleep(min(self.rng.expovariate(1 / MEAN_PAUSE_S), 2 * MEAN_PAUSE_S))

@@ -41,7 +41,7 @@ from timeball.client.messages import SMALL_VALUE_BYTES
 from timeball.client.worker.lease import Lease, Outcome
 from timeball.cluster.state.apply.durable import overdraft
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
+from timeball.cluster.state.schema.feature_levels import SERVED_LEVEL
 
 STALL_S = 30.0
 """Once faults have ended, some task must get further within this time."""
@@ -109,7 +109,7 @@ class TaskWorkload:
     async def _run(self) -> None:
         while self._left_s() > 0:
             await asyncio.sleep(0.5)
-            if self.checker.state.level == SUPPORTED_LEVEL:
+            if self.checker.state.level >= SERVED_LEVEL:
                 break
         if self.around.limits.refuses:
             await self._set_quota()

@@ -343,9 +343,8 @@ class EarlyPauser(Timekeeper):
 
 
 def _is_problem(answer: Any) -> bool:
-    """Whether it is an error, other than those to expect of newer options."""
-    expected = ("needs feature level", "no past times to backfill")
-    return isinstance(answer, messages.Problem) and not any(x in answer.detail for x in expected)
+    """Whether it is an error, other than that of a backfill without past times."""
+    return isinstance(answer, messages.Problem) and "no past times to backfill" not in answer.detail
 
 
 def _told(answer: Any) -> dict[str, Any]:

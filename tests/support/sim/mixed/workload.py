@@ -32,7 +32,7 @@ from timeball.cluster.dispatch.recurring import catchup
 from timeball.cluster.state.apply.waits import wait_of
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.schema.durable import Checkpoint
-from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
+from timeball.cluster.state.schema.feature_levels import SERVED_LEVEL
 
 STALL_S = 30.0
 """Once faults have ended, some job must get further within this time."""
@@ -144,7 +144,7 @@ class MixedWorkload:
         quotas = {"max_bytes": self.mix.max_bytes, "max_pending": self.mix.max_pending}
         while not self.around.honest:
             await asyncio.sleep(0.3)
-            if self.checker.state.level < SUPPORTED_LEVEL:
+            if self.checker.state.level < SERVED_LEVEL:
                 continue
             with suppress(*TEMPORARY):
                 await self.client.declare_queues(messages.QueueDeclarations(limits=LIMITS))

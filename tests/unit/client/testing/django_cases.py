@@ -57,7 +57,6 @@ from timeball.client.testing import (  # noqa: E402
     forbid_real_clusters,
 )
 from timeball.client.testing.cluster import URL  # noqa: E402
-from timeball.cluster.state.schema import feature_levels  # noqa: E402
 
 django_task = __import__(API, fromlist=["task"]).task
 rows = Row.objects.filter(app_label="shop")
@@ -399,15 +398,13 @@ class InTransaction(TestCase):
 
     def test_schedule_change_that_a_crash_could_lose_warns_unless_that_is_accepted(self):
         put = partial(count.put_schedule, "ann", Cron("0 7 * * *"))
-        older_cluster = unittest.mock.patch.object(feature_levels, "OUTBOX_SCHEDULES", 1_000)
         no_app = self.modify_settings(INSTALLED_APPS={"remove": "timeball.client.django.outbox"})
         with RecordingCluster() as cluster, warnings.catch_warnings(action="error"):
             for change, left in ((put, 1), (partial(count.delete_schedule, "ann"), 0)):
-                for cause, remedy in ((older_cluster, "upgrade"), (no_app, "an outbox, or")):
-                    with cause, self.assertWarnsRegex(RuntimeWarning, remedy) as caught:
-                        view(change, commit=True)
-                    assert caught.filename == __file__
-                    assert len(list(cluster.client().schedules())) == left
+                with no_app, self.assertWarnsRegex(RuntimeWarning, "an outbox, or") as caught:
+                    view(change, commit=True)
+                assert caught.filename == __file__
+                assert len(list(cluster.client().schedules())) == left
                 change()
                 view(partial(transaction.on_commit, change), commit=True)
                 with self.settings(TIMEBALL_OUTBOX_DATABASES=[]):

@@ -12,7 +12,7 @@ from timeball.client import Cron, NewJob, Retry
 from timeball.client.messages import NewStep
 from timeball.cluster.archive.storage import reader
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema import feature_levels, workflows
+from timeball.cluster.state.schema import workflows
 
 STEPS = {"order": NewStep(queue="mail", retry=Retry(1))}
 
@@ -173,34 +173,6 @@ async def test_workflow_resumes_an_archived_step_and_its_child(history_nodes, sc
         assert not (await client.retry_workflow(workflow_id)).warnings
     await (await assert_resumes(nodes, child)).complete("shipped")
     assert (await assert_resumes(nodes, step)).stored["child"].value == "shipped"
-
-
-@pytest.mark.parametrize("way", ["id", "filter", "bulk"])
-@virtual
-async def test_run_is_not_replayed_below_level_10_if_retention_could_remove_its_steps(
-    history_nodes, caplog, way, monkeypatch
-):
-    monkeypatch.setattr(feature_levels, "WAITING_RUNS", feature_levels.SUPPORTED_LEVEL + 1)
-    nodes = history_nodes(keep=1)
-    client = await nodes.ready()
-    await start_run(nodes, client, dict.fromkeys("ab", STEPS["order"]))
-    steps = [await Run.claim(client) for _ in range(2)]
-    for step in steps:
-        await step.write("paid", value="mail")
-        await step.fail()
-    [run] = [one async for one in client.dead(queue="runs")]
-    if way == "id":
-        assert "retry the workflow" in (await client.replay([run.execution_id]))[0].refusal
-    elif way == "filter":
-        assert await client.replay_matching(queue="runs") == 0
-    else:
-        await client.start_bulk("retry", queue="runs")
-        await asyncio.sleep(1)
-        [action] = await client.bulk_actions()
-        assert [(one.reason, one.count) for one in action.left_alone] == [("workflow_step", 1)]
-    assert way == "bulk" or f"retry workflow {run.workflow_id}" in warnings_in(caplog)[0]
-    await client.retry_workflow(run.workflow_id)
-    assert [(await Run.claim(client)).stored["paid"].value for _ in steps] == ["mail", "mail"]
 
 
 @virtual
