@@ -12,6 +12,7 @@ from pathlib import Path
 import click
 
 from timeball.cluster.config import ConfigError, Settings, load_settings
+from timeball.cluster.provisioning.gitignore import ignore_secrets
 from timeball.cluster.provisioning.options import (
     extra_hosts,
     reporting_file_errors,
@@ -96,7 +97,7 @@ def issue(config: Path, names: list[str], hosts: list[str], days: int, ca_key: P
             raise ConfigError(
                 config, "tls", "the nodes would share a file; put {node} in cert_file and key_file"
             )
-        pem.replace_files(files)
+        _write_keys(settings, files)
         for name in names:
             paths = settings.tls_files(name)
             expiry = pem.read_certificates(paths.cert_file)[0].not_valid_after_utc
@@ -114,7 +115,7 @@ def add_ca(config: Path, ca_key: Path | None) -> None:
     Use it for a cluster's first CA, or to start a rotation. CAs already in the file stay trusted
     until `timeball cert prune-ca`. An existing CA key is kept with the extension .old.
     """
-    with _cluster(config, ca_key) as (_, ca_file, key_file):
+    with _cluster(config, ca_key) as (settings, ca_file, key_file):
         trusted = pem.read_certificates(ca_file) if ca_file.exists() else []
         authority = Authority.create()
         # In this order, an interruption leaves the previous key usable.
@@ -129,7 +130,7 @@ def add_ca(config: Path, ca_key: Path | None) -> None:
                 )
             old_key = pem.key_pem(pem.read_key(key_file))
             files.append((_previous(key_file), old_key, pem.PRIVATE_MODE))
-        pem.replace_files([*files, (key_file, pem.key_pem(authority.key), pem.PRIVATE_MODE)])
+        _write_keys(settings, [*files, (key_file, pem.key_pem(authority.key), pem.PRIVATE_MODE)])
     warn_if_exposed(key_file)
     click.echo(f"Added a new CA to {ca_file}; its private key is {key_file}.")
     click.echo(f"Copy {ca_file.name} to every node and client, then run `timeball cert issue`.")
@@ -157,6 +158,12 @@ def prune_ca(config: Path, ca_key: Path | None) -> None:
         pem.replace_files([(ca_file, pem.certificates_pem([current]), pem.PUBLIC_MODE)])
         _previous(key_file).unlink(missing_ok=True)
     click.echo(f"Removed {removed} old CA(s) from {ca_file}. Copy it to every node and client.")
+
+
+def _write_keys(settings: Settings, files: list[File]) -> None:
+    pem.replace_files(files)
+    with contextlib.suppress(OSError):  # the configuration may be read-only, and the keys elsewhere
+        ignore_secrets(settings)
 
 
 def _previous(key_file: Path) -> Path:

@@ -7,7 +7,7 @@ import errno
 import os
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import click
@@ -17,6 +17,7 @@ from timeball._system.processes import export_command, quote
 from timeball.client.messages.key_secrets import generate_key, key_digest
 from timeball.cluster.config import Address, ConfigError, Settings, parse_settings
 from timeball.cluster.config.editing import node_table, quoted
+from timeball.cluster.provisioning.gitignore import ignore_secrets
 from timeball.cluster.provisioning.options import extra_hosts, parse_host, warn_if_exposed
 from timeball.cluster.tls.authority import File, certificate_files
 from timeball.cluster.tls.pem import PRIVATE_MODE, PUBLIC_MODE
@@ -89,7 +90,8 @@ def init(
     """Write the files of a new secure cluster to DIR (default: timeball-cluster).
 
     These are timeball.toml, a certificate authority (ca.pem, ca.key), a certificate and key for
-    each node (certs/), and the first API key (admin.key). No existing file is overwritten.
+    each node (certs/), and the first API key (admin.key). No existing file is overwritten. The keys
+    and the data are added to DIR/.gitignore.
 
     One node is enough to start with: `timeball cluster add` adds more while it runs.
     """
@@ -148,14 +150,8 @@ def _next_steps(settings: Settings) -> str:
             f"  {export_command('TIMEBALL_CA_FILE', str(directory / 'ca.pem'))}",
             f"  {export_command('TIMEBALL_API_KEY_FILE', str(directory / ADMIN_KEY_FILE))}",
             "  timeball cluster",
-            "",
+            "  timeball ui",
             *_growth_steps(settings),
-            f"The web UI is at {settings.nodes[0].http_url}/ui/. For a browser to trust it,",
-            "import ca.pem as a certificate authority for websites:",
-            "  Chrome, Edge: Settings > Privacy and security > Security > Manage certificates",
-            "  Firefox: Settings > Privacy & Security > View Certificates > Authorities",
-            "  Safari: add it in Keychain Access, and set it to Always Trust",
-            "The browser then trusts whatever ca.key signs, so keep that file private.",
         ]
     )
 
@@ -176,7 +172,7 @@ def _growth_steps(settings: Settings) -> list[str]:
             f"  timeball cluster move {node.name} --raft HOST:{node.raft.port} "
             f"--http HOST:{node.http.port}",
         ]
-    return [*lines, ""]
+    return ["", *lines]
 
 
 def create_cluster_directory(
@@ -210,7 +206,8 @@ def create_cluster_directory(
             *certificate_files(settings, hosts),
             (settings.path.with_name(ADMIN_KEY_FILE), f"{admin_key}\n".encode(), PRIVATE_MODE),
             (settings.path, text.encode(), PUBLIC_MODE),
-        ]
+        ],
+        then=lambda: ignore_secrets(settings),
     )
     return settings
 
@@ -254,8 +251,8 @@ sha256 = "{key_digest(admin_key).hex()}"
     )
 
 
-def _create_all(files: Sequence[File]) -> None:
-    """Create new files and their directories, and remove them all again on any failure."""
+def _create_all(files: Sequence[File], then: Callable[[], None]) -> None:
+    """Create new files and their directories, and call `then`. Remove them on any failure."""
     # In reverse, the error names the configuration if that exists. `lexists` also sees a broken
     # link, which `O_EXCL` would refuse.
     for path, _, _ in reversed(files):
@@ -274,4 +271,5 @@ def _create_all(files: Sequence[File]) -> None:
                 file.write(content)
                 file.flush()
                 sync(file.fileno())
+        then()
         undo.pop_all()

@@ -2,10 +2,11 @@
 
 import hashlib
 import stat
+import subprocess
 
 import pytest
 
-from support.certificates import connect
+from support.certificates import connect, tls_settings
 from support.commands_on_files import contents, timeball
 from timeball.cluster.config import load_settings
 from timeball.cluster.tls.node_tls import NodeTls
@@ -17,7 +18,7 @@ def test_init_writes_a_cluster_whose_secrets_only_the_owner_can_read(tmp_path):
     files = [path for path in directory.rglob("*") if path.is_file()]
     private = {path.name for path in files if not stat.S_IMODE(path.stat().st_mode) & 0o077}
     assert private >= {"ca.key", "admin.key", "a.key", "b.key", "c.key"}
-    assert len(files) == 10
+    assert len(files) == 11
     settings = load_settings(directory / "timeball.toml")
     assert [(n.http.port, n.raft.port) for n in settings.nodes][2] == (9003, 9103)
     assert connect(NodeTls(settings, "b"), NodeTls(settings, "a"), "127.0.0.1")
@@ -25,7 +26,37 @@ def test_init_writes_a_cluster_whose_secrets_only_the_owner_can_read(tmp_path):
     assert hashlib.sha256(key.encode()).hexdigest() in settings.path.read_text()
     assert key not in output + settings.path.read_text()
     assert f"timeball server --config '{settings.path}' --node c" in output
+    assert "timeball ui" in output
+    assert "browser" not in output
     assert "TIMEBALL_URLS=https://127.0.0.1:9001,https://127.0.0.1:9002," in output
+
+
+@pytest.mark.parametrize("data_dir", ["data/{node}", "{node}", "./state-{node}/jobs"])
+@pytest.mark.parametrize("own", [None, "*.pyc"])
+def test_git_stages_no_key_and_no_data(tmp_path, own, data_dir):
+    ignore, config = tmp_path / ".gitignore", tmp_path / "timeball.toml"
+    if own:
+        ignore.write_text(own)
+        (tmp_path / "module.pyc").touch()
+    timeball("init", tmp_path, "--data-dir", data_dir)
+    first = ignore.read_text()
+    (data := load_settings(config).data_dir("a")).mkdir(parents=True)
+    (data / "journal").touch()
+    timeball("cert", "add-ca", "--config", config)
+    assert ignore.read_text() == first
+    assert staged(tmp_path) == [".gitignore", "ca.pem", "certs/a.pem", "timeball.toml"]
+
+
+def test_git_stages_no_key_of_a_handwritten_configuration(tmp_path):
+    config = tls_settings(tmp_path, certificates=False).path
+    timeball("cert", "add-ca", "--config", config)
+    timeball("cert", "issue", "--config", config, "--node", "a")
+    assert staged(tmp_path) == [".gitignore", "ca.pem", "certs/a.pem", "timeball.toml"]
+
+
+def staged(directory):
+    script = "git init -q && git add --all && git ls-files"
+    return subprocess.check_output(script, shell=True, cwd=directory, text=True).split()
 
 
 def test_init_accepts_dns_names_and_ipv4_and_ipv6_addresses(tmp_path):
