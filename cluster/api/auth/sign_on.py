@@ -6,6 +6,7 @@ token, and the leader verifies it again. Each token is verified once per set of 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -33,6 +34,15 @@ _CLIENT_CLAIMS = ("azp", "client_id", "appid", "cid")
 """Where OpenID Connect, RFC 9068, Entra v1 and Okta name the client that received a token."""
 _VERIFIED_CLAIMS = ("email_verified", "xms_edov", "gcip.email_verified")
 """Where OpenID Connect, Entra and Google IAP say whether the person owns their email address."""
+_ENTRA = re.compile(
+    r"https://(sts\.(windows\.net|chinacloudapi\.cn)|[\w-]+\.ciamlogin\.com"
+    r"|login\.(partner\.)?microsoftonline\.(com|us|cn))/"
+)
+"""Entra's issuers. A person there can have any address, and a token need not say who owns it."""
+_UNCONFIRMED = (
+    "The sign-on token does not say that its email address is verified, so grants by people do not"
+    " apply: add the optional claim xms_edov to the application in Entra, or use groups"
+)
 _OVERAGE = (
     "The sign-on token lists no groups, because there are too many (Entra's group overage, above"
     " 200): have the issuer send only the groups assigned to this application, or use app roles"
@@ -130,13 +140,16 @@ class SignOn:
         names = ["*", _lower_ascii(name)]
         hint = _OVERAGE if _has_overage(claims, sso.groups_claim) else ""
         # An unverified address may be another person's, and must not bring that person's grants.
-        if claim := _unverified_claim(claims, sso.name_claim):
-            if sso.name_claim.lower().endswith(("mail", "emailaddress")):
-                raise _refused(_UNVERIFIED.format(claim))
-            if name.lower() == str(claims.get("email")).lower():
-                # A directory's users are often unverified, so their groups still count.
-                names = ["*"]
-                hint = f"The sign-on token {_UNVERIFIED.format(claim)}"
+        is_email_claim = sso.name_claim.lower().endswith(("mail", "emailaddress"))
+        is_address = is_email_claim or name.lower() == str(claims.get("email")).lower()
+        claim = _unverified_claim(claims, sso.name_claim)
+        if claim and is_email_claim:
+            raise _refused(_UNVERIFIED.format(claim))
+        if is_address and (claim or _is_unconfirmed_by_entra(claims, sso)):
+            # A directory's users are often unverified, so their groups still count.
+            names = ["*"]
+            why = f"The sign-on token {_UNVERIFIED.format(claim)}" if claim else _UNCONFIRMED
+            hint = f"{hint}. {why}" if hint else why
         groups = _as_list(_claim(claims, sso.groups_claim))
         grants = tuple(
             grant
@@ -192,6 +205,13 @@ def _unverified_claim(claims: dict[str, Any], name_claim: str) -> str | None:
         if verified is not None and str(verified).lower() not in ("true", "1"):
             return claim
     return None
+
+
+def _is_unconfirmed_by_entra(claims: dict[str, Any], sso: SingleSignOn) -> bool:
+    """Return whether a token of Entra leaves it open who owns its address."""
+    if not _ENTRA.match(sso.issuer) or sso.name_claim == "upn":  # a UPN's domain is verified
+        return False
+    return all(_claim(claims, claim) is None for claim in _VERIFIED_CLAIMS)
 
 
 def _has_overage(claims: dict[str, Any], groups_claim: str) -> bool:
