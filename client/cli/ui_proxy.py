@@ -1,4 +1,4 @@
-"""Passes a browser's requests on to the socket of a directory's node.
+"""Passes a browser's requests on to a node that the browser cannot reach or verify by itself.
 
 Every path must begin with a secret. A cookie would not do: a browser sends it to every port of
 127.0.0.1, also to those of other users.
@@ -18,8 +18,9 @@ from contextlib import asynccontextmanager, closing, suppress
 import httptools
 from aiohttp import web
 
+from timeball.client.api.connection import ConnectionSettings
+from timeball.client.cli.ui_targets import ClusterTarget, DirectoryTarget, NodeConnection, Target
 from timeball.client.transport.directory.access import UnusableDirectory
-from timeball.client.transport.directory.link import POLL_S, DirectoryLink
 
 _HOST = "127.0.0.1"
 _OF_ONE_HOP = {"connection", "keep-alive", "transfer-encoding", "cookie", "expect"}
@@ -47,14 +48,16 @@ class Ticket:
 
 
 @asynccontextmanager
-async def serving(url: str, port: int, ticket: Ticket | None = None) -> AsyncIterator[str]:
-    """Serve a directory on loopback, and yield the link to its web UI. Raises OSError."""
+async def serving(
+    address: str | ConnectionSettings, port: int, ticket: Ticket | None = None
+) -> AsyncIterator[str]:
+    """Serve a `dir:` address or a cluster on loopback, and yield its UI's link. Raises OSError."""
     secret = secrets.token_urlsafe(24)
 
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
-        given, _, target = request.raw_path.removeprefix("/").partition("/")
+        given, _, path = request.raw_path.removeprefix("/").partition("/")
         if _matches(given, secret):
-            return await _forward(request, target, link)
+            return await _forward(request, path, target)
         # A wrong path must not use up the ticket, so it is redeemed only after these checks.
         if ticket is None or request.method != "GET" or not _matches(given, ticket.path):
             return web.Response(status=403, text="Open the link that `timeball ui` has printed.\n")
@@ -63,7 +66,8 @@ async def serving(url: str, port: int, ticket: Ticket | None = None) -> AsyncIte
         headers = {"Location": f"/{secret}/ui/", "Cache-Control": "no-store"}
         return web.Response(status=303, headers=headers)
 
-    with closing(DirectoryLink(url)) as link:
+    target = DirectoryTarget(address) if isinstance(address, str) else ClusterTarget(address)
+    with closing(target):
         # An access log would contain the secret, which is in every path.
         server = web.Server(handle, access_log=None, handler_cancellation=True)
         runner = web.ServerRunner(server, shutdown_timeout=0.1)
@@ -111,23 +115,24 @@ class _Reply:
         self.is_complete = True
 
 
-async def _forward(
-    request: web.BaseRequest, target: str, link: DirectoryLink
-) -> web.StreamResponse:
+async def _forward(request: web.BaseRequest, path: str, target: Target) -> web.StreamResponse:
     """aiohttp's client cannot use a socket that is already connected, so this speaks HTTP."""
     response = None
     try:
-        # The directory's node may not be running. `poll` starts it, and says when it is ready.
-        while not link.poll(asyncio.get_running_loop().time()):  # noqa: ASYNC110
-            await asyncio.sleep(POLL_S)
-        from_node, to_node = await asyncio.open_connection(sock=link.connect())
-        with closing(to_node):
+        node = await target.connect()
+        with closing(node.writer):
             with suppress(ConnectionError):  # the node may refuse a body before its end
-                await _send(request, target, to_node)
+                await _send(request, path, node, target.api_key)
             reply = _Reply()
             while not reply.has_head:
-                await reply.read_more(from_node)
+                await reply.read_more(node.reader)
             status = reply.parser.get_status_code()
+            if request.method == "GET" and path.partition("?")[0] == "ui/":
+                while not reply.is_complete:
+                    await reply.read_more(node.reader)
+                headers = [pair for pair in reply.headers if pair[0].lower() != "content-length"]
+                page = target.adapt_page(bytes(reply.body))
+                return web.Response(status=status, headers=headers, body=page)
             response = web.StreamResponse(status=status, headers=reply.headers)
             await response.prepare(request)
             # The parser does not know the method, and would wait for a body that never comes.
@@ -136,27 +141,33 @@ async def _forward(
                 reply.body.clear()
                 if reply.is_complete:
                     break
-                await reply.read_more(from_node)
+                await reply.read_more(node.reader)
     except (UnusableDirectory, httptools.HttpParserError, OSError) as error:
         if response is None:
-            return web.Response(status=502, text=f"{link.path} cannot be reached: {error}\n")
+            return web.Response(status=502, text=f"{target.name} cannot be reached: {error}\n")
         if request.transport is not None:  # or the browser would take the part for the whole
             request.transport.abort()
     return response
 
 
-async def _send(request: web.BaseRequest, target: str, node: asyncio.StreamWriter) -> None:
-    lines = [f"{request.method} /{target} HTTP/1.1".encode(errors="surrogateescape")]
+async def _send(request: web.BaseRequest, path: str, node: NodeConnection, key: str | None) -> None:
+    lines = [f"{request.method} {node.prefix}/{path} HTTP/1.1".encode(errors="surrogateescape")]
+    own = {"host": node.host} if node.host else {}
+    if key is not None and "authorization" not in request.headers:
+        own["authorization"] = f"Bearer {key}"
+    lines += [f"{name}: {value}".encode() for name, value in own.items()]
+    # The referrer has the secret. The page must arrive uncompressed, for `adapt_page`.
+    dropped = {*_OF_ONE_HOP, *own, "referer", "accept-encoding"}
     for name, value in request.raw_headers:
-        if name.decode().lower() not in _OF_ONE_HOP:
+        if name.decode().lower() not in dropped:
             lines.append(name + b": " + value)
     # aiohttp has removed the chunk framing, so a body of unknown length must get it again.
     is_chunked = request.body_exists and request.content_length is None
     if is_chunked:
         lines.append(b"Transfer-Encoding: chunked")
-    node.write(b"\r\n".join(lines) + b"\r\n\r\n")
+    node.writer.write(b"\r\n".join(lines) + b"\r\n\r\n")
     async for part in request.content.iter_any():
-        node.write(b"%x\r\n%b\r\n" % (len(part), part) if is_chunked else part)
-        await node.drain()
+        node.writer.write(b"%x\r\n%b\r\n" % (len(part), part) if is_chunked else part)
+        await node.writer.drain()
     if is_chunked:
-        node.write(b"0\r\n\r\n")
+        node.writer.write(b"0\r\n\r\n")

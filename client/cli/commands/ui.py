@@ -1,4 +1,4 @@
-"""`timeball ui`: open the web UI, also that of a directory, whose node has no port."""
+"""`timeball ui`: open the web UI, also that of a directory, or of a cluster with its own CA."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _CHECK_MS = 2_000
 @click.command()
 @option(
     "--port",
-    "For a directory: the port on 127.0.0.1, such as that of an SSH tunnel. [default: a free one]",
+    "The port on 127.0.0.1 to serve on, such as that of an SSH tunnel. [default: a free one]",
     click.IntRange(1, 65_535),
 )
 @flag("--no-browser", "Only print the link.")
@@ -32,17 +32,19 @@ _CHECK_MS = 2_000
 def ui(connection: ConnectionSettings, port: int | None, no_browser: bool) -> None:
     """Open the web UI in a browser.
 
-    The node of a dir: address has no port, so this command serves its UI until Ctrl-C. The link
+    The node of a dir: address has no port, and a browser does not know the CA in --ca-file. For
+    both, this command serves the UI until Ctrl-C, with your API key if you give one. The link
     contains a secret, without which no other user of this machine gets in.
     """
-    if is_directory(connection.urls[0]):
+    is_https = connection.urls[0].lower().startswith("https:")
+    if is_directory(connection.urls[0]) or (is_https and connection.trust.ca_file is not None):
         # A mistyped path must not become a new, empty cluster.
         with only_existing(), exit_on_error(OSError):
             asyncio.run(_serve(connection, port or 0, no_browser))
         return
     if port is not None:
         raise click.UsageError(
-            "--port requires a dir: address; other nodes serve the UI themselves"
+            "--port requires a dir: address or --ca-file; other nodes serve the UI themselves"
         )
     if connection.is_default:  # the user may have forgotten to name a directory
         with exit_on_error():
@@ -65,11 +67,16 @@ async def _serve(connection: ConnectionSettings, port: int, no_browser: bool) ->
 
     stopped = asyncio.Event()
     async with Client(connection) as client:
-        # This reports an unusable directory in the terminal, before a browser is opened.
-        await client.cluster()
+        try:
+            # This reports an unusable directory or CA in the terminal, before a browser is opened.
+            await client.cluster()
+        except Unauthenticated:
+            if connection.api_key is not None:  # without one, the page asks for it
+                raise
+        address = connection.urls[0] if is_directory(connection.urls[0]) else connection
         # Other users can read a browser's arguments, so it gets a link that works only once.
         ticket = Ticket()
-        async with serving(connection.urls[0], port, ticket) as link:
+        async with serving(address, port, ticket) as link:
             with on_stop_signal(stopped.set):
                 click.echo(f"web UI: {link}\nPress Ctrl-C to stop.")
                 if not no_browser:

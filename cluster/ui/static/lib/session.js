@@ -8,6 +8,8 @@ import { Store } from "./store.js";
 
 const requiresKey = document.documentElement.dataset.auth === "required";
 export const hasSignOn = document.documentElement.dataset.auth === "sso";
+/** The cluster's URLs, if `timeball ui` serves it. `BASE_URL` then has a secret: never show it. */
+export const proxiedUrls = document.documentElement.dataset.urls;
 
 export const session = new Store(/** @type {Session} */ ({ needsKey: requiresKey && !apiKey() }));
 
@@ -45,7 +47,7 @@ export function directoryUrl() {
 
 /** The shell commands that lead the command line to this cluster. */
 export function connectionCommands() {
-  const url = directoryUrl() ?? BASE_URL.slice(0, -1);
+  const url = directoryUrl() ?? proxiedUrls ?? BASE_URL.slice(0, -1);
   const quoted = /^[\w@%+=:,./-]+$/.test(url) ? url : `'${url.replaceAll("'", "'\\''")}'`;
   const key = session.value.identity?.key_name ? ["export TIMEBALL_API_KEY=..."] : [];
   return [`export TIMEBALL_URLS=${quoted}`, ...key];

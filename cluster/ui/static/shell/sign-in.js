@@ -4,7 +4,7 @@ import { checkbox, field, formValues } from "../components/forms.js";
 import { logo } from "../components/icons.js";
 import { notice } from "../components/layout.js";
 import { html } from "../lib/html.js";
-import { hasSignOn, session, signIn } from "../lib/session.js";
+import { hasSignOn, proxiedUrls, session, signIn } from "../lib/session.js";
 
 /** @param {SubmitEvent} event */
 function onSubmit(event) {
@@ -16,12 +16,13 @@ function onSubmit(event) {
 /** @param {{problem?: string}} props */
 export function SignIn({ problem }) {
   const attributes = { type: "password", required: true, autofocus: true };
+  const mayRemember = !proxiedUrls; // another user of this machine may have this port next
   return html`<main class="sign-in">
     <form class="card" onSubmit=${onSubmit}>
       <h1>${logo()}Sign in to Timeball</h1>
       ${hasSignOn && html`<a class="button" href=${session.value.signOutUrl ?? location.pathname}>Use single sign-on</a>`}
       ${field("API key", "key", "", { ...attributes, autocomplete: "current-password" })}
-      ${checkbox("Remember on this device", "remember")}
+      ${mayRemember && checkbox("Remember on this device", "remember")}
       ${problem && notice("bad", problem)}
       <button class="primary">Sign in</button>
       <p class="muted">

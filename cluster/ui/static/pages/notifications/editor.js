@@ -15,7 +15,7 @@ import { BASE_URL, get, getVerbatim, path, sendingOnce } from "../../lib/api.js"
 import { splitList } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { parseVerbatim, toJson } from "../../lib/json.js";
-import { canOnCluster, directoryUrl } from "../../lib/session.js";
+import { canOnCluster, directoryUrl, proxiedUrls } from "../../lib/session.js";
 import { useState } from "../../vendor/preact-hooks.js";
 
 /** @typedef {Api.NotificationRuleView} Rule */
@@ -131,9 +131,8 @@ function RuleFields({ rule, args }) {
 
 /** @param {string | undefined} stored */
 function linksField(stored) {
-  const [own, placeholder] = directoryUrl()
-    ? ["", "No links"]
-    : [`${BASE_URL}ui/`, "The leader's web UI"];
+  const own = directoryUrl() || proxiedUrls ? "" : `${BASE_URL}ui/`;
+  const placeholder = directoryUrl() ? "No links" : "The leader's web UI";
   return field("Links begin with", "ui_url", stored ?? own, { placeholder });
 }
 
