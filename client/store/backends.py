@@ -14,7 +14,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, Protocol
 
-from timeball._system import files
+from timeball._system import files, users
 from timeball.client.errors import InvalidRequest
 from timeball.client.runtime.extras import needs_extra
 from timeball.client.store.bucket_options import BucketOptions, summary
@@ -28,7 +28,9 @@ _STREAM_RETRIES = 5
 _PARTS_IN_FLIGHT = 2
 _PART_TIMEOUT = timedelta(minutes=5)
 """For each 10 MiB of an upload in parts."""
-_SHARED = stat.S_IWGRP | stat.S_IWOTH
+_SHARED = stat.S_IWGRP | stat.S_IWOTH | stat.S_ISGID
+"""A directory with one of these bits was set up for several users."""
+_OF_A_GROUP = stat.S_IWGRP | stat.S_ISGID
 
 
 class Backend(Protocol):
@@ -56,23 +58,27 @@ class Backend(Protocol):
 class Directory:
     """A directory that all clients and workers can reach.
 
-    If several users may write to it, what it holds gets its permissions, whatever the umask.
+    What it holds is private to its owner. If it was set up for several users, what it holds gets
+    its group and permissions instead, whatever the umask.
     """
 
     def __init__(self, root: Path) -> None:
         self._root = root
         with suppress(OSError):  # each use reports it
-            root.mkdir(exist_ok=True)  # a missing parent may be a volume that is not mounted
+            # A missing parent may be a volume that is not mounted.
+            is_for_group = root.parent.stat().st_mode & _OF_A_GROUP == _OF_A_GROUP
+            root.mkdir(0o770 if is_for_group else users.SUBDIRECTORY_MODE, exist_ok=True)
 
     def put(self, key: str, data: memoryview, limit_s: float = 60) -> bool:  # noqa: ARG002
         path = self._root / key
         # The root is not created again: if its volume is gone, the value would go to another disk.
-        path.parent.mkdir(exist_ok=True)
-        _share(path.parent, root := self._root.stat())
+        path.parent.mkdir(users.SUBDIRECTORY_MODE, exist_ok=True)
+        root = self._root.stat()
+        _hand_over(path.parent, root)
         partial = path.with_name(path.name + PARTIAL)
         try:
-            with partial.open("wb") as file:
-                _share(partial, root)
+            with open(partial, "wb", opener=files.open_descriptor) as file:
+                _hand_over(partial, root)
                 file.write(data)
                 file.flush()
                 files.sync(file.fileno())
@@ -136,11 +142,23 @@ def _is_unix() -> bool:
     return hasattr(os, "geteuid")
 
 
+def _hand_over(path: Path, root: os.stat_result) -> None:
+    """Let the users of the store's directory use a new file or folder."""
+    if root.st_mode & _SHARED:
+        _share(path, root)
+    elif _is_unix() and os.geteuid() == 0 and root.st_uid != 0:  # as in an enqueue with sudo
+        with suppress(OSError):  # the file system has no owners
+            os.chown(path, root.st_uid, root.st_gid, follow_symlinks=False)
+
+
 def _share(path: Path, root: os.stat_result) -> None:
     """Give a file or folder of this user the group and the permissions of a shared root."""
     if not (root.st_mode & _SHARED and _is_unix()) or (own := path.lstat()).st_uid != os.geteuid():
         return
     mode = root.st_mode & (0o2777 if stat.S_ISDIR(own.st_mode) else 0o666)
+    # Other users may read only if they may write, or if the owner has no other way in.
+    if mode & stat.S_IRWXO and not mode & stat.S_IWOTH and users.is_owner_in_group(root):
+        mode &= ~stat.S_IRWXO
     if own.st_gid != root.st_gid:
         with suppress(OSError):  # the user is not in that group
             os.chown(path, -1, root.st_gid, follow_symlinks=False)

@@ -152,6 +152,8 @@ async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
     try:
         # An interrupted `recover` may have left the data staged. It must not pass for a new node.
         prepare_start(settings.data_dir(name).resolve())
+        # An earlier release or the operator may have created it.
+        users.close_to_others(settings.data_dir(name))
         await node.start()
     except Corrupted as error:
         remedy = REFILL if has_peers(settings, name) else recovery_advice()
@@ -240,7 +242,7 @@ def dev(
     try:
         prepare_config(config, base_port)
         # If this directory exists, local clients use it as their object store.
-        (data / DEVELOPMENT_STORE).mkdir(exist_ok=True)
+        (data / DEVELOPMENT_STORE).mkdir(users.SUBDIRECTORY_MODE, exist_ok=True)
         cluster = LocalCluster(config, lifeline=read_end)
         # Programs of this project read this file to find the cluster without an address.
         ports = (f"{node.http.port}\n" for node in cluster.settings.nodes)

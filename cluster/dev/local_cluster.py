@@ -307,6 +307,7 @@ class LocalCluster:
         """Start one node without waiting for it."""
         assert not self.running(name), f"node {name} runs already"
         options = ("--config", str(self.config_of(name)), "--node", name, *self._server_options)
+        self.log_path(name).touch(0o600)
         with self.log_path(name).open("ab") as log:
             self._processes[name] = await self._start_process(options, log)
 

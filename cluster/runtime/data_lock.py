@@ -146,7 +146,7 @@ class DataLock:
         self._resources.close()
 
     def _open_locked(self, name: str, resources: ExitStack) -> int:
-        descriptor = files.open_descriptor(self._directory / name, os.O_RDWR | os.O_CREAT, 0o640)
+        descriptor = files.open_descriptor(self._directory / name, os.O_RDWR | os.O_CREAT)
         resources.callback(os.close, descriptor)
         if not locks.try_lock(descriptor):
             raise InUse(f"{self._directory} is in use by another process")

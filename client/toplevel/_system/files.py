@@ -32,8 +32,8 @@ def is_of_file_manager(name: str) -> bool:
     return name.lower() in _FOLDER_NOTES or name.startswith("._")
 
 
-def open_descriptor(path: str | Path, flags: int, mode: int = 0o666) -> int:
-    """Like `os.open`. The file may be renamed or removed while it is open."""
+def open_descriptor(path: str | Path, flags: int, mode: int = 0o600) -> int:
+    """Like `os.open`, but a new file is private. It may be renamed or removed while it is open."""
     if sys.platform == "win32":
         return windows.open_descriptor(path, flags)
     return os.open(path, flags, mode)

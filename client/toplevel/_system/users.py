@@ -69,6 +69,27 @@ def make_private(directory: Path) -> None:
         directory.chmod(0o700)
 
 
+def close_to_others(directory: Path) -> None:
+    """Make a directory private if this user owns it. Not on Windows: a service may need it."""
+    if sys.platform != "win32":
+        with suppress(OSError):  # it does not exist, or its file system has no modes
+            if directory.is_dir() and is_own(directory) and not is_private(directory):
+                make_private(directory)
+
+
+def is_owner_in_group(file: os.stat_result) -> bool:
+    """Return whether a file's owner is known to have the access of the file's group."""
+    if sys.platform == "win32" or file.st_uid == 0:
+        return True
+    import pwd
+
+    try:
+        owner = pwd.getpwuid(file.st_uid)
+    except KeyError:
+        return False
+    return file.st_gid in os.getgrouplist(owner.pw_name, owner.pw_gid)
+
+
 def create_private(directory: Path) -> None:
     """Create a directory for this user alone, and any missing parents. Raises OSError."""
     if sys.platform == "win32":

@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Protocol
 
-from timeball._system import files
+from timeball._system import files, users
 from timeball.cluster.raft.errors import DiskFull, HeldElsewhere, Misconfigured
 from timeball.cluster.raft.storage.io_thread import DiskWriter, IoThread
 from timeball.cluster.runtime.data_lock import DataLock, InUse, InUseElsewhere
@@ -126,7 +126,7 @@ class RealFile:
     def __init__(self, path: Path, flags: int, confirm: Callable[[], None]) -> None:
         self._confirm = confirm
         self._naming = _AddFilename(path)
-        self._fd = files.open_descriptor(path, flags | os.O_RDWR, 0o640)
+        self._fd = files.open_descriptor(path, flags | os.O_RDWR)
         self._size = os.fstat(self._fd).st_size
 
     def append(self, data: bytes) -> None:
@@ -194,7 +194,7 @@ def _create_data_directory(directory: Path) -> None:
             f"{directory} is being replaced by {staged}; start the node again to finish that"
         )
     missing = [each for each in directory.parents if not each.exists()]
-    directory.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(users.SUBDIRECTORY_MODE, parents=True, exist_ok=True)
     for each in missing:
         # A power loss that drops a parent's name would take the acknowledged data with it.
         _sync_name(each)
