@@ -90,6 +90,10 @@ class SingleNodeConsensus:
             for observer in self._observers:
                 observer.on_leadership(None)
 
+    def halt(self, reason: str) -> None:
+        for observer in self._observers:
+            observer.on_halt(reason)
+
     def append(self, entry: bytes) -> int:
         if self.leading_term is None:
             raise NotLeader(None)
@@ -110,8 +114,7 @@ class SingleNodeConsensus:
         self.applied_index += 1
         applied = self._machine.apply(self.applied_index, entry)
         if applied.halt is not None:
-            for observer in self._observers:
-                observer.on_halt(applied.halt)
+            self.halt(applied.halt)
             raise AssertionError(f"the cluster has stopped itself: {applied.halt}")
         self.stats.entries_applied += 1
         for observer in self._observers:

@@ -167,7 +167,9 @@ def _build(
 def _has_started(group: RaftGroup) -> bool:
     """Return whether the node serves, or its responses would say why it does not."""
     if group.halt_reason is not None:
-        raise Halted(group.halt_reason)
+        # `serve` adds how to go back, which helps only with the entries of a later release.
+        kind = Misconfigured if group.state.halted is None else Halted
+        raise kind(group.halt_reason)
     if len(group.consensus.members.nodes) > 1:
         raise Misconfigured("its node is now one of a cluster; use the URLs of that cluster")
     # On a full disk, or after a clock was ahead, a backup or a repair must be able to connect.

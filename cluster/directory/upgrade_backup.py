@@ -19,8 +19,8 @@ BACKUP = Path(BACKUPS, "before-upgrade.backup")
 _UNFINISHED = BACKUP.with_suffix(".tmp")
 
 
-async def back_up(services: Services) -> bool:
-    """Replace the backup of the previous upgrade. Return whether the level may rise."""
+async def back_up(services: Services) -> str | None:
+    """Replace the backup of the previous upgrade. Return the problem, if that fails."""
     try:
         try:
             await _write(services, with_archive=services.archive.status().state != "off")
@@ -31,10 +31,12 @@ async def back_up(services: Services) -> bool:
     except (OSError, DiskFull) as error:
         with suppress(OSError):
             _UNFINISHED.unlink()
-        _log.error("new features stay off until a start at which a backup succeeds: %s", error)
-        return False
+        return (
+            f"its data needs an upgrade, but writing {BACKUP} first has failed: {error}. Fix that "
+            "and start again. Until then the data is unchanged, and the former release can open it"
+        )
     _log.info("wrote %s, at feature level %d", BACKUP, services.state.level)
-    return True
+    return None
 
 
 async def _write(services: Services, *, with_archive: bool) -> None:

@@ -280,6 +280,9 @@ class Replica(Protocol):
     def announce_commit(self) -> None:
         """Tell the followers what is committed now, instead of waiting for an entry to carry it."""
 
+    def halt(self, reason: str) -> None:
+        """Stop this node permanently. The observers get the reason."""
+
     def add_observer(self, observer: Observer) -> None:
         """Observers are called in the order in which they were added."""
 

@@ -22,6 +22,7 @@ from timeball.cluster.raft.transport.messages import AppendReply
 from timeball.cluster.state import machine as machine_module
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema.feature_levels import SERVED_LEVEL, SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
     AnyOperation,
     CreateJobs,
@@ -30,11 +31,13 @@ from timeball.cluster.state.schema.operations import (
     encode_entry,
 )
 
+OLD, NEW = SERVED_LEVEL, SUPPORTED_LEVEL
+
 
 class Tally(Operation, frozen=True, tag=200):
-    """An operation of level 2, which no release has."""
+    """An operation of the newest level, which no release has."""
 
-    LEVEL = 2
+    LEVEL = NEW
 
     count: int
 
@@ -75,7 +78,7 @@ class Fleet(Cluster):
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
-        self.supports = dict.fromkeys("abc", 1)
+        self.supports = dict.fromkeys("abc", OLD)
         self.commits: dict[str, GroupCommit] = {}
 
     def new_machine(self, name):
@@ -137,12 +140,12 @@ async def a_fleet(**settings: Any) -> Fleet:
 async def test_feature_level_rises_only_when_the_last_member_is_upgraded():
     fleet = await a_fleet()
     for number, name in enumerate("abc"):
-        assert fleet.levels() == {1}
+        assert fleet.levels() == {OLD}
         with pytest.raises(LevelTooLow):
             await fleet.ask(Tally(1))
         await fleet.ask(work(number))
-        await fleet.restart(name, supports=2)
-    assert fleet.levels() == {2}
+        await fleet.restart(name, supports=NEW)
+    assert fleet.levels() == {NEW}
     assert await fleet.ask(Tally(5)) == 5
     await fleet.settled()
     assert {member.machine.counters.created for member in fleet.members.values()} == {3}
@@ -152,34 +155,34 @@ async def test_feature_level_rises_only_when_the_last_member_is_upgraded():
 async def test_offline_member_keeps_the_feature_level_from_rising():
     fleet = await a_fleet()
     fleet.kill("c")
-    await fleet.restart("a", supports=2)
-    await fleet.restart("b", supports=2)
-    assert fleet.levels() == {1}
-    await fleet.restart("c", supports=2)
-    assert fleet.levels() == {2}
+    await fleet.restart("a", supports=NEW)
+    await fleet.restart("b", supports=NEW)
+    assert fleet.levels() == {OLD}
+    await fleet.restart("c", supports=NEW)
+    assert fleet.levels() == {NEW}
 
 
 @virtual
 async def test_nodes_can_be_downgraded_and_fail_over_before_the_feature_level_rises():
     fleet = await a_fleet()
-    await fleet.restart("a", supports=2)
-    await fleet.restart("b", supports=2)
+    await fleet.restart("a", supports=NEW)
+    await fleet.restart("b", supports=NEW)
     for number, name in enumerate("abcabc"):
         await fleet.ask(work(number))
         await fleet.restart(name, supports=fleet.supports[name])  # leaders of either release
     for name in "ab":
-        await fleet.restart(name, supports=1)
+        await fleet.restart(name, supports=OLD)
     await fleet.ask(work(99))
     await fleet.caught_up()
-    assert fleet.levels() == {1}
+    assert fleet.levels() == {OLD}
     assert {member.machine.counters.created for member in fleet.members.values()} == {7}
 
 
 async def upgraded(**settings: Any) -> Fleet:
     fleet = await a_fleet(**settings)
     for name in "abc":
-        await fleet.restart(name, supports=2)
-    assert fleet.levels() == {2}
+        await fleet.restart(name, supports=NEW)
+    assert fleet.levels() == {NEW}
     return fleet
 
 
@@ -188,16 +191,16 @@ async def test_old_release_halts_when_it_replays_a_feature_level_raise():
     fleet = await upgraded()
     fleet.kill("c")
     await fleet.ask(Tally(1))
-    fleet.supports["c"] = 1
+    fleet.supports["c"] = OLD
     await fleet.start("c")
     await fleet.wait(lambda: fleet["c"].consensus.halted)
-    assert "raises the cluster to feature level 2; this release supports level 1" in (
+    assert f"raises the cluster to feature level {NEW}; this release supports level {OLD}" in (
         fleet["c"].consensus.halted
     )
     assert fleet["c"].recorder.halts == [fleet["c"].consensus.halted]
     fleet.kill("c")
-    await fleet.restart("c", supports=2)
-    assert fleet.levels() == {2}
+    await fleet.restart("c", supports=NEW)
+    assert fleet.levels() == {NEW}
 
 
 @virtual
@@ -205,15 +208,15 @@ async def test_old_release_does_not_start_from_a_snapshot_of_a_higher_feature_le
     fleet = await upgraded()
     await fleet.snapshot("c")
     fleet.kill("c")
-    fleet.supports["c"] = 1
+    fleet.supports["c"] = OLD
     with pytest.raises(
         Halted,
-        match=r"cannot be loaded: the state is at feature level 2; this release supports level 1",
+        match=f"cannot be loaded: the state is at feature level {NEW}; .* level {OLD}",
     ):
         await fleet.start("c")
     fleet["c"].disk.locked = False
-    await fleet.restart("c", supports=2)
-    assert fleet.levels() == {2}, "nothing was set aside as damaged"
+    await fleet.restart("c", supports=NEW)
+    assert fleet.levels() == {NEW}, "nothing was set aside as damaged"
 
 
 @virtual
@@ -225,10 +228,10 @@ async def test_old_release_halts_on_receiving_a_snapshot_of_a_higher_feature_lev
         await fleet.ask(work(number))
     await fleet.snapshot("a")
     await fleet.snapshot("b")
-    fleet.supports["c"] = 1
+    fleet.supports["c"] = OLD
     await fleet.start("c")
     await fleet.wait(lambda: fleet["c"].consensus.halted)
-    assert "the leader's snapshot cannot be loaded: the state is at feature level 2; this" in (
+    assert f"the leader's snapshot cannot be loaded: the state is at feature level {NEW};" in (
         fleet["c"].consensus.halted
     )
 
@@ -255,7 +258,7 @@ async def test_next_release_replays_an_old_journal_to_the_same_state():
         await fleet.ask(work(number))
     await fleet.settled()
     digest = fleet["a"].machine.digest()
-    replayed = StateMachine(supported_level=2)
+    replayed = StateMachine(supported_level=NEW)
     for index, _, entry in fleet["a"].recorder.applied:
         assert replayed.apply(index, entry).halt is None
     assert replayed.digest() == digest

@@ -199,9 +199,14 @@ def test_newer_client_replaces_the_node_which_first_backs_up(product):
     product.wait_until_no_process_is_left()
 
     (product.jobs / "backups").touch()  # so that no backup can be written
-    with SyncClient(product.url) as client:
-        assert client.cluster().feature_level == SUPPORTED_LEVEL - 1
-        assert payloads(product.url) == [1, 1]
+    problem = refusal(product.url)
+    assert "the data is unchanged" in problem
+    assert "restore" not in problem
+    product.wait_until_no_process_is_left()
+    product.python("-c", is_old + CREATE, **older)
+    product.wait_until_no_process_is_left()
+    (product.jobs / "backups").unlink()
+    assert payloads(product.url) == [1, 1, 1]
 
 
 def test_older_node_stays_if_the_newer_one_cannot_start(product, caplog):

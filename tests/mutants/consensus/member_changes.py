@@ -380,14 +380,6 @@ RULES = (
         ["test_follower_is_ready_only_while_it_can_forward"],
     ),
     Mutant(
-        "members-new-cluster-serves-at-the-first-level",
-        "A new cluster raises its feature level before it serves.",
-        "cluster/maintenance/upgrade.py::FeatureLevelUpgrader._serve_unless_raising",
-        "may_wait and _awaited",
-        "False and _awaited",
-        ["test_new_cluster_has_every_feature_once_its_leader_is_ready"],
-    ),
-    Mutant(
         "members-promoted-without-history",
         "A new node gets its vote only once it has the history.",
         "cluster/server/group.py::RaftGroup._has_history",

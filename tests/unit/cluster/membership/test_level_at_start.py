@@ -1,4 +1,4 @@
-"""The features of a new cluster whose first leader has not heard from every member yet."""
+"""The feature level from which a cluster serves, whether it is new or has older data."""
 
 import asyncio
 
@@ -6,16 +6,15 @@ import pytest
 
 from support.auth_nodes import ADMIN, AuthNodes
 from support.raft_harness import virtual
+from timeball.client.errors import Conflict
+from timeball.cluster.maintenance import upgrade
+from timeball.cluster.raft.errors import LevelTooLow
 from timeball.cluster.raft.transport.messages import Introduction
+from timeball.cluster.state.schema.feature_levels import SERVED_LEVEL, SUPPORTED_LEVEL
+from timeball.cluster.state.schema.operations import CreateJobs, NewJob, RaiseLevel
 
-NEED_A_LEVEL = [
-    ("POST", "/v1/workflows", {"steps": {"one": {"queue": "q"}}}),
-    ("POST", "/v1/jobs", {"debounce": {"key": "k", "delay_ms": 1_000}}),
-    ("POST", "/v1/apikeys", {"name": "app", "roles": ["submit"]}),
-    ("POST", "/v1/outbox/release", {"keys": ["k" * 16]}),
-    ("POST", "/v1/cluster/transfer", {"name": "b"}),
-    ("PUT", "/v1/queues/q", {"max_pending": 5}),
-]
+TOO_OLD = SERVED_LEVEL - 1
+ADVICE = "stop all nodes and start them on this release"
 
 
 async def start_with_slow_node(**levels):
@@ -26,42 +25,141 @@ async def start_with_slow_node(**levels):
     return await nodes.start()
 
 
-async def send_all(nodes):
-    return [await nodes.ask(ADMIN, *request) for request in NEED_A_LEVEL]
-
-
 @virtual
-async def test_new_cluster_has_every_feature_once_its_leader_is_ready():
+async def test_new_cluster_has_the_newest_level_once_its_leader_serves():
     nodes = await start_with_slow_node()
     nodes.loop.call_later(3, setattr, nodes.wire, "tap", None)
-    await nodes.wait(lambda: any(n.group.serving and n.group.ready for n in nodes.nodes.values()))
-    leader = (await nodes.serving()).me.name
-    requests = [one for one in NEED_A_LEVEL if one[1] != "/v1/cluster/transfer"]
-    for request in requests:
-        reply = await nodes.ask(ADMIN, *request, node=leader)
-        assert reply.status < 300, reply.body
+    assert (await nodes.serving()).group.state.level == SUPPORTED_LEVEL
 
 
 @virtual
-async def test_cluster_serves_without_a_silent_member_and_has_clients_retry_its_features():
+async def test_cluster_serves_without_a_silent_member_and_has_clients_retry_newer_features():
     nodes = await start_with_slow_node()
     await asyncio.sleep(15)
     await nodes.admin("POST", "/v1/jobs", {})
-    for reply in await send_all(nodes):
-        assert reply.status == 503, reply.body
-        assert "node c" in reply.body["detail"]
-        assert "Retry-After" in reply.response.headers
+    services = (await nodes.serving()).group.services
+    assert services.state.level == SERVED_LEVEL
+    with pytest.raises(LevelTooLow, match="until node c is connected"):
+        services.require_level(SUPPORTED_LEVEL, "a feature")
     nodes.wire.tap = None
     await asyncio.sleep(1)
-    await nodes.admin(*NEED_A_LEVEL[0])
+    assert services.state.level == SUPPORTED_LEVEL
 
 
-@pytest.mark.parametrize("old", ["a", "b"])
 @virtual
-async def test_member_of_an_old_release_is_reported_at_once_as_a_conflict(old):
-    nodes = await start_with_slow_node(**{old: 1})
-    await asyncio.sleep(3)
-    assert any(node.group.serving for node in nodes.nodes.values())
-    for reply in await send_all(nodes):
-        assert reply.status == 409, reply.body
-        assert "upgrade every node" in reply.body["detail"]
+async def test_member_of_the_previous_release_makes_newer_features_a_conflict():
+    nodes = AuthNodes("abc")
+    nodes.levels["c"] = SERVED_LEVEL
+    await nodes.start()
+    with pytest.raises(Conflict, match="upgrade every node"):
+        (await nodes.serving()).group.services.require_level(SUPPORTED_LEVEL, "a feature")
+
+
+async def start_old(nodes, *names):
+    await nodes.start(*names)
+    for name in names or nodes.nodes:
+        if name in nodes.levels:
+            nodes.nodes[name].group.upgrader.start = lambda _serve: None
+
+
+async def leader_of(nodes):
+    return nodes.nodes[(await nodes.elected()).name].group
+
+
+async def old_cluster(names="abc"):
+    """Return nodes that support too little, with one job. They keep a log, and serve nothing."""
+    nodes = AuthNodes(names)
+    nodes.levels = dict.fromkeys(names, TOO_OLD)
+    await start_old(nodes)
+    await nodes.wait(lambda: all(one.group.state.applied_index for one in nodes.nodes.values()))
+    commit = (await leader_of(nodes)).commit
+    await commit.propose(RaiseLevel(1, TOO_OLD))
+    await commit.propose(CreateJobs("", [NewJob("q", b"\xc0")]))
+    await nodes.settled()
+    return nodes
+
+
+async def upgrade_nodes(nodes, *names):
+    for name in names:
+        nodes.kill(name)
+        del nodes.levels[name]
+    await nodes.start(*names)
+
+
+async def make_leader(nodes, name):
+    await nodes.settled()
+    leader = await leader_of(nodes)
+    if leader is not nodes.nodes[name].group:
+        await leader.consensus.transfer_leadership(name)
+
+
+@virtual
+async def test_stopped_cluster_raises_the_level_of_its_old_data_and_serves():
+    nodes = await old_cluster()
+    await upgrade_nodes(nodes, *"abc")
+    state = (await nodes.serving()).group.state
+    assert (state.level, state.counters.created) == (SUPPORTED_LEVEL, 1)
+
+
+@virtual
+async def test_majority_upgrades_old_data_and_the_old_member_halts_unharmed():
+    nodes = await old_cluster()
+    await upgrade_nodes(nodes, "a", "b")
+    await make_leader(nodes, "a")
+    assert (await nodes.serving()).group.state.level == SERVED_LEVEL
+    assert "upgrade this node" in await nodes.wait(lambda: nodes.nodes["c"].group.halt_reason)
+    await upgrade_nodes(nodes, "c")
+    await nodes.wait(lambda: nodes.nodes["c"].group.state.level == SUPPORTED_LEVEL)
+
+
+@virtual
+async def test_old_data_is_not_upgraded_while_the_deciding_member_is_absent():
+    nodes = await old_cluster()
+    await upgrade_nodes(nodes, "a")
+    nodes.kill("c")
+    await make_leader(nodes, "a")
+    await asyncio.sleep(2 * upgrade.SILENT_MEMBER_WAIT_S)
+    group = nodes.nodes["a"].group
+    assert (group.consensus.role, group.serving, group.state.level) == ("leader", False, TOO_OLD)
+
+
+@virtual
+async def test_follower_among_too_old_nodes_is_not_ready_and_can_go_back():
+    nodes = await old_cluster()
+    await make_leader(nodes, "b")
+    await upgrade_nodes(nodes, "a")
+    await asyncio.sleep(15)
+    reply = await nodes.ask(ADMIN, "GET", "/readyz", node="a")
+    assert reply.status == 503
+    assert ADVICE in reply.body["detail"]
+    nodes.kill("a")
+    nodes.levels["a"] = TOO_OLD
+    await start_old(nodes, "a")
+    await nodes.settled()
+    assert nodes.nodes["a"].group.state.counters.created == 1
+
+
+@virtual
+async def test_leader_among_too_old_nodes_halts_with_advice_and_they_go_on():
+    nodes = await old_cluster()
+    await make_leader(nodes, "b")
+    await upgrade_nodes(nodes, "a")
+    await make_leader(nodes, "a")
+    assert ADVICE in await nodes.wait(lambda: nodes.nodes["a"].group.halt_reason)
+    nodes.kill("a")
+    assert (await leader_of(nodes)).state.level == TOO_OLD
+
+
+@virtual
+async def test_failed_preparation_halts_the_node_at_its_level():
+    async def back_up():
+        return "no backup"
+
+    nodes = AuthNodes()
+    nodes.levels["a"] = SERVED_LEVEL
+    await (await nodes.start()).serving()
+    await upgrade_nodes(nodes, "a")
+    group = nodes.nodes["a"].group
+    group.upgrader.before_raise = back_up
+    assert await nodes.wait(lambda: group.halt_reason) == "no backup"
+    assert (group.serving, group.state.level) == (False, SERVED_LEVEL)
