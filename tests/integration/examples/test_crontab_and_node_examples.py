@@ -11,7 +11,7 @@ from pathlib import Path
 import httpx2
 import pytest
 
-from support.api_keys import DEVELOPER, WORKER
+from support.api_keys import ADMIN, DEVELOPER, WORKER
 from support.real_clusters import RealCluster
 from timeball.client import Client, Retry
 
@@ -42,7 +42,7 @@ async def test_the_crontab_runs_on_a_worker_that_allows_commands(shared_cluster,
     crontab = f"HOME={tmp_path}\n" + (EXAMPLES / "crontab/crontab").read_text()
     importing = await asyncio.create_subprocess_exec(
         *(TIMEBALL, "schedule", "import", "-", "--queue", "crontab"),
-        env=DEVELOPER.environment(shared_cluster.urls),
+        env=ADMIN.environment(shared_cluster.urls),
         stdin=asyncio.subprocess.PIPE,
     )
     await importing.communicate(crontab.encode())

@@ -246,6 +246,8 @@ async def populate(nodes):
         message = {"execution_id": waiting.execution_id, "name": "why", "message_id": "m"}
         await nodes.admin("POST", "/v1/requests", message)
         await nodes.admin("POST", "/v1/messages", message | {"name": "unread", "message_id": "n"})
+        paying = {"task": "pay", "queue": "idle", "args": {"secret": SECRET}}
+        await nodes.admin("PUT", "/v1/notification-rules/paying", rule | {"job": paying})
         await use_variables(nodes)
         await use_other_values(nodes)
         await asyncio.sleep(10)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from support.auth_nodes import HOURLY, AuthNodes
+from support.auth_nodes import ADMIN, HOURLY, AuthNodes
 from support.raft_harness import virtual
 from timeball.client import App, Every, InvalidRequest, PermissionDenied
 from timeball.client.api.current import working_with
@@ -116,3 +116,20 @@ async def test_edit_that_keeps_the_value_keeps_its_keys_and_tags(how):
     whole = await nodes.client().job(job_id, show_sensitive=True)
     assert whole.payload == CALL | {"args": {"order": 8, "card": CARD}}
     assert (whole.concurrency_key, list(whole.tags)) == (KEYS["concurrency_key"], KEYS["tags"])
+
+
+@virtual
+async def test_notification_rule_masks_an_argument_and_keeps_it_when_it_is_put_again():
+    nodes = await AuthNodes().start()
+    task = {"name": "page", "queue": "q", "fingerprint": "1"}
+    await nodes.admin(
+        "POST", "/v1/tasks", {"tasks": [task | {"definition": {"sensitive": ["card"]}}]}
+    )
+    job = {"task": "page", "queue": "q", "args": CALL["args"]}
+    path, rule = "/v1/notification-rules/dead", {"condition": {"kind": "job_died"}}
+    await nodes.admin("PUT", path, rule | {"job": job})
+    (listed,) = (await nodes.admin("GET", "/v1/notification-rules"))["rules"]
+    assert listed["job"]["args"] == {"order": 7, "card": "***"}
+    assert (await nodes.admin("PUT", path, rule | {"job": listed["job"]}))["status"] == "unchanged"
+    other = await nodes.ask(ADMIN, "PUT", path, rule | {"job": listed["job"] | {"task": "other"}})
+    assert other.status == 400
