@@ -9,6 +9,8 @@ Numbers are big-endian. The frames are, in this order:
     H   once: `BackupInfo` as JSON
     S   repeated: one chunk of a snapshot of the replicated state
     a   repeated, if the header says `archive`: one part of the node's archive
+    s   for each object store with values: `BackupStore` as JSON, followed by
+    o   repeated: one part of an object of that store; see `store.backup_values`
     E   once: the SHA-256 of every byte before this frame's data
 
 A later release may add kinds between H and E. A reader skips an unknown lower-case kind
@@ -34,10 +36,20 @@ HEADER = b"H"
 STATE = b"S"
 # This kind is in lower case, so a reader that knows no archive still restores the state.
 ARCHIVE = b"a"
+STORE = b"s"
+OBJECT = b"o"
 END = b"E"
 
 _START = struct.Struct(">8sI")
 _FRAME = struct.Struct(">cII")
+END_BYTES = _FRAME.size + hashlib.sha256().digest_size
+
+
+class BackupStore(msgspec.Struct, frozen=True):
+    """An object store: its name without options, and the ids that it holds."""
+
+    name: str
+    ids: tuple[str, ...]
 
 
 class BackupInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,6 +72,12 @@ class BackupInfo(msgspec.Struct, frozen=True, kw_only=True):
     # A restored cluster does not refuse these nodes' certificates, so a restore warns of them.
     removed: tuple[str, ...] = ()
     """The names of the nodes that were ever removed from the cluster."""
+    stores: tuple[BackupStore, ...] = ()
+    """The object stores that its workers use."""
+    values: int = 0
+    """The large values that `Client.backup` has added. Like `lost_values`, it is 0 in the file."""
+    lost_values: int = 0
+    """Those to which it refers, and that their store no longer had."""
 
 
 class BackupConfirmed(Answer, frozen=True):
@@ -84,6 +102,10 @@ class BackupEncoder:
         assert len(data) <= MAX_FRAME_BYTES, "the frame exceeds the size limit"
         return self._hashed(_FRAME.pack(kind, jobs, len(data)) + data)
 
+    def copy(self, data: bytes) -> bytes:
+        """Return bytes of another backup, in place of `start` and the first frames."""
+        return self._hashed(data)
+
     def end(self) -> bytes:
         """Return the last frame."""
         # The checksum covers this frame's own header, so that is hashed first.
@@ -100,9 +122,9 @@ class BackupDecoder:
     Both methods raise ValueError. Nothing is verified until `finish` has returned.
     """
 
-    def __init__(self, on_archive: Callable[[bytes], None] | None = None) -> None:
-        """`on_archive` receives each frame of the archive; by default they are skipped."""
-        self._on_archive = on_archive
+    def __init__(self, on_frame: Callable[[bytes, bytes], None] = lambda *_: None) -> None:
+        """`on_frame` receives the kind and the data of each frame between header and end."""
+        self._on_frame = on_frame
         self.info: BackupInfo | None = None
         self.jobs = 0
         """The number of jobs read so far."""
@@ -133,10 +155,9 @@ class BackupDecoder:
                 self.info = _parse_header(kind, self._take(length))
             elif kind == STATE:
                 chunks.append(self._take(length))
-            elif kind == ARCHIVE and self._on_archive is not None:
-                self._on_archive(self._take(length))
+                self._on_frame(kind, chunks[-1])
             elif kind.islower():
-                self._take(length)
+                self._on_frame(kind, self._take(length))
             else:
                 raise ValueError(
                     f"it has a section of unknown kind {kind.decode()!r}, so it is damaged or "

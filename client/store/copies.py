@@ -123,6 +123,11 @@ async def own_clusters(access: StoreAccess, info: StoreInfo) -> set[str]:
 
 async def read(access: StoreAccess, digest: bytes) -> memoryview:
     """Return the value with this hash, from any copy. Raises `StoredValueLost`."""
+    return (await read_copy(access, digest))[1]
+
+
+async def read_copy(access: StoreAccess, digest: bytes) -> tuple[str, memoryview]:
+    """Like `read`, but return the key of the copy too."""
     problem = "is missing from"
     tried: set[ListedObject] = set()
     # It lists again, because a later copy may have just replaced the one that it tries.
@@ -130,7 +135,7 @@ async def read(access: StoreAccess, digest: bytes) -> memoryview:
         tried.add(copies[0])
         if (data := await access.get(copies[0].key)) is not None:
             if await access.compute(lambda: hashlib.sha256(data).digest()) == digest:
-                return data
+                return copies[0].key, data
             problem = "is damaged in"
     raise StoredValueLost(
         f"the value {digest.hex()} {problem} the store {access.store.name}; check that all clients "

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from timeball.client.messages.backup import BackupDecoder, BackupInfo
+from timeball.client.messages.backup import ARCHIVE, BackupDecoder, BackupInfo
 from timeball.cluster.archive import commands
 from timeball.cluster.archive.commands import Piece, StatisticsPage
 from timeball.cluster.archive.interface import Archive, ArchiveUnavailable
@@ -77,7 +77,9 @@ def restore_archive(
     with closing(StorageEngine()) as engine:
         change = partial(change_archive, engine)
 
-        def add(frame: bytes) -> None:
+        def add(kind: bytes, frame: bytes) -> None:
+            if kind != ARCHIVE:
+                return
             part = _decode(frame)
             is_page = isinstance(part, StatisticsPage)
             # The writer takes only a page of its own index, and these were exported later.
@@ -86,7 +88,7 @@ def restore_archive(
         change(commands.Open(str(directory), policy))
         end = (info.index, state.log_time_ms)
         change(commands.Write(*end, *end, queues=queues))  # a gap, which the frames fill
-        decoder = BackupDecoder(on_archive=add)
+        decoder = BackupDecoder(on_frame=add)
         while data := file.read(_READ_BYTES):
             decoder.feed(data)
         # The restore has skipped ahead in the log, over entries that never existed.

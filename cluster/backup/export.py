@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import closing
 
-from timeball.client.messages.backup import STATE, BackupEncoder, BackupInfo
+from timeball.client.messages.backup import STATE, BackupEncoder, BackupInfo, BackupStore
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.snapshot.writer import count_jobs
 
@@ -29,6 +29,7 @@ def export_state(
     Each piece takes bounded time and memory. Exhaust or close the generator. Raises StateReplaced.
     With the encoder `continued`, the caller adds the archive and the end.
     """
+    stores = {use.id: use.store for use in state.store_uses.values()}
     info = BackupInfo(
         cluster=cluster,
         node=node,
@@ -40,6 +41,7 @@ def export_state(
         archive=continued is not None,
         # A restore warns that the new cluster no longer refuses these nodes' certificates.
         removed=removed,
+        stores=tuple(BackupStore(name, (one,)) for one, name in sorted(stores.items())),
     )
     encoder = continued or BackupEncoder()
     with closing(state.dump()) as snapshot:

@@ -55,13 +55,15 @@ class BadBackup(Exception):
 
 
 def load_backup(
-    file: Readable, progress: Callable[[int], None] = lambda _bytes: None
+    file: Readable,
+    progress: Callable[[int], None] = lambda _bytes: None,
+    on_frame: Callable[[bytes, bytes], None] = lambda *_: None,
 ) -> tuple[BackupInfo, StateMachine]:
     """Verify a backup and load it into memory. `progress` receives the size of each read.
 
     Raises BadBackup if the file is damaged or truncated, or needs a newer release.
     """
-    decoder = BackupDecoder()
+    decoder = BackupDecoder(on_frame)
     state = StateMachine()
     loading = state.loading()
     invalid: Exception | None = None

@@ -15,6 +15,7 @@ from click.core import ParameterSource
 
 from timeball.client.messages.backup import BackupInfo
 from timeball.client.runtime.directory_layout import DATA, is_directory
+from timeball.client.store.objects import Store
 from timeball.cluster.archive.commands import RetentionPolicy
 from timeball.cluster.archive.interface import DIRECTORY, ArchiveUnavailable
 from timeball.cluster.backup.archive import restore_archive
@@ -28,8 +29,14 @@ from timeball.cluster.backup.restore import (
     write_data_directory,
 )
 from timeball.cluster.backup.source import BackupSource
+from timeball.cluster.backup.values import BackedUpValues
 from timeball.cluster.cli.node_choice import choose_directory, choose_node
 from timeball.cluster.cli.ownership import keeping_owner
+from timeball.cluster.cli.restore_values import (
+    choose_stores,
+    put_values_back,
+    warn_of_lacking_values,
+)
 from timeball.cluster.config import Settings
 from timeball.cluster.config.directory import directory_settings
 from timeball.cluster.config.single_node import DATA_DIR
@@ -89,6 +96,19 @@ from timeball.cluster.state.machine import StateMachine
     "cluster, has already run jobs; 3 the next time, and so on. This keeps job ids and fencing "
     "tokens rising. Use the same value on every node.",
 )
+@click.option(
+    "--store",
+    "store_settings",
+    metavar="URL",
+    multiple=True,
+    help="The object store for the backup's large values. Repeatable. [env var: TIMEBALL_STORE]",
+)
+@click.option(
+    "--values/--no-values",
+    default=True,
+    show_default=True,
+    help="Put the large values that the store lacks back into it.",
+)
 @click.option("--check", is_flag=True, help="Only verify FILE. Nothing is written.")
 @reporting_errors()
 def restore(
@@ -98,6 +118,8 @@ def restore(
     url: str | None,
     replace: bool,
     generation: int,
+    store_settings: tuple[str, ...],
+    values: bool,
     check: bool,
 ) -> None:
     """Restore a backup into a directory, or into one node of a new cluster.
@@ -123,7 +145,8 @@ def restore(
             click.echo(f"{source.name} is intact: {_describe(_load(source)[0])}")
         else:
             settings, name = _choose_target(config, name, url)
-            (_replace if replace else _restore)(source, settings, name, generation)
+            stores = choose_stores(store_settings) if values else None
+            (_replace if replace else _restore)(source, settings, name, generation, stores)
     except BadBackup as error:
         raise CommandFailed(
             f"cannot restore {source.name}: {error}. Nothing was written.", EXIT_DAMAGED
@@ -151,7 +174,9 @@ def _choose_target(config: Path | None, name: str | None, url: str | None) -> tu
     return directory_settings(str(directory), is_current=False), DATA
 
 
-def _restore(source: BackupSource, settings: Settings, name: str, generation: int) -> None:
+def _restore(
+    source: BackupSource, settings: Settings, name: str, generation: int, stores: list[Store] | None
+) -> None:
     disk = RealDisk()
     is_of_directory = bool(settings.node(name).directory_url)
     data = settings.data_dir(name)
@@ -159,26 +184,23 @@ def _restore(source: BackupSource, settings: Settings, name: str, generation: in
         require_empty(disk, data, "to set its jobs aside and restore, add --replace")
     else:
         require_empty(disk, data)
-    # The backup is verified whole before anything is written, and read again for the archive.
-    if settings.archive.enabled:
-        source.prepare_rereading(data)
-    info, state = _load(source)
+    info, state = _load_with_values(source, data, stores)
     with keeping_owner(data.parent if is_of_directory else data):
         _write(source, info, state, settings=settings, name=name, data=data, generation=generation)
 
 
-def _replace(source: BackupSource, settings: Settings, name: str, generation: int) -> None:
+def _replace(
+    source: BackupSource, settings: Settings, name: str, generation: int, stores: list[Store] | None
+) -> None:
     """Write the new data beside a directory's, so that a failure leaves its jobs as they are."""
     if not settings.node(name).directory_url:
         raise click.UsageError("--replace is for a directory; a node's data must be moved away")
     data = settings.data_dir(name)
     directory = data.parent
     if not data_files(RealDisk(), data):
-        _restore(source, settings, name, generation)
+        _restore(source, settings, name, generation, stores)
         return
-    if settings.archive.enabled:
-        source.prepare_rereading(directory)
-    info, state = _load(source)
+    info, state = _load_with_values(source, directory, stores)
     with (
         without_node(directory, partial(click.echo, err=True)),
         holding_data(data),
@@ -312,7 +334,20 @@ def _warn(settings: Settings, state: StateMachine) -> None:
         )
 
 
-def _load(source: BackupSource) -> tuple[BackupInfo, StateMachine]:
+def _load_with_values(
+    source: BackupSource, directory: Path, stores: list[Store] | None
+) -> tuple[BackupInfo, StateMachine]:
+    """Load a backup, and put its large values back unless `stores` is None."""
+    # It is verified whole before anything is written, and read again for values and archive.
+    source.prepare_rereading(directory)
+    info, state, values = _load(source)
+    if stores is not None:
+        put_values_back(source, values, stores)
+    return info, state
+
+
+def _load(source: BackupSource) -> tuple[BackupInfo, StateMachine, BackedUpValues]:
+    values = BackedUpValues()
     collecting = gc.isenabled()
     hidden = not (source.size and sys.stderr.isatty())
     gc.disable()  # the state only grows here, and collections would traverse it again and again
@@ -320,10 +355,12 @@ def _load(source: BackupSource) -> tuple[BackupInfo, StateMachine]:
         with click.progressbar(
             length=source.size, label="verifying", file=sys.stderr, hidden=hidden
         ) as bar:
-            return load_backup(source, bar.update)
+            info, state = load_backup(source, bar.update, values.note)
     finally:
         if collecting:
             gc.enable()
+    warn_of_lacking_values(values)
+    return info, state, values
 
 
 def _describe(info: BackupInfo) -> str:

@@ -17,7 +17,7 @@ from timeball.client.messages import (
     StreamAppend,
     StreamItem,
 )
-from timeball.client.messages.backup import BackupDecoder
+from timeball.client.messages.backup import ARCHIVE, BackupDecoder
 
 ONCE = Retry(1)
 HOURLY = Every(3_600_000)
@@ -36,7 +36,12 @@ def contains(data, name):
 
 def backup_contains(path, name):
     frames = []
-    state = BackupDecoder(on_archive=frames.append).feed(path.read_bytes())
+
+    def add(kind, frame):
+        if kind == ARCHIVE:
+            frames.append(frame)
+
+    state = BackupDecoder(on_frame=add).feed(path.read_bytes())
     return any(contains(part, name) for part in [b"".join(state), *frames])
 
 
