@@ -26,9 +26,8 @@ FIRST_CELL: CellKey = (0, 0, 0, "", "")
 LOOKUPS, SHORT, LONG = READERS = range(3)
 """The readers, which work side by side, so that expensive reads do not hold up cheap ones."""
 DROP_CAUSES = {
-    "age": "they are older than archive.keep_ms, or than their queue's own limit",
-    "size": "the archive has reached archive.max_bytes, or their queue's own limit",
-    "disk": "the disk is full; the node copies them back from its peers once it has space",
+    "age": "they are older than their queue's archive_keep_ms",
+    "size": "their queue has reached its archive_max_bytes",
 }
 """Why the archive deletes dead letters that were neither replayed nor purged."""
 
@@ -56,7 +55,7 @@ class Evicted(msgspec.Struct, frozen=True):
     through: int
     through_ms: int
     dead_letters: bool
-    """Whether dead letters were deleted."""
+    """Whether dead letters were deleted, which only releases up to 0.24 did."""
 
 
 class RetentionPolicy(msgspec.Struct, frozen=True):
@@ -312,6 +311,8 @@ class Summary(Message, frozen=True):
     """Whether a damaged file is the cause of the latest loss."""
     damaged_copy: str = ""
     """The path of the damaged file that was set aside, while it exists."""
+    kept_bytes: int = 0
+    """See `Retention.kept_bytes`."""
 
     @property
     def needs_peers(self) -> bool:

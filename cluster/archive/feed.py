@@ -28,7 +28,7 @@ MAX_BUFFER_BYTES = 128 * 1024 * 1024
 WRITE_BYTES = 1024 * 1024
 """A write is due when this much is buffered, and ends with the chunk that reaches it."""
 MAX_SALVAGED = 50_000
-"""Of the finished executions in memory, and of the dead ones."""
+"""Of the finished executions in memory. Dead letters are all salvaged."""
 _CHUNK_BYTES = 150
 _SALVAGE_STEP = 250
 _ERASED_PER_WRITE = 250

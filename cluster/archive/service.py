@@ -247,12 +247,13 @@ class ArchiveService(Archive):
             self._fail_readers(storage.problem)
             self._wake.set()
             return
+        self.fullness_pct = 100 * summary.kept_bytes // self._policy.max_bytes
         if summary.disk_low != self._disk_low:
             self._disk_low = summary.disk_low
             _log.warning("%s", _DISK_LOW if summary.disk_low else "the archive has room again")
         if summary.damaged_copy != self._damaged_copy:
-            gone = f"{self._damaged_copy} was deleted, by hand or for lack of disk space"
-            _log.warning("%s", _describe_copy(summary) or gone)
+            if summary.damaged_copy:
+                _log.warning("%s", _describe_copy(summary))
             self._damaged_copy = summary.damaged_copy
         if not self._tasks:
             return

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from contextlib import closing
 from functools import partial
@@ -13,6 +14,7 @@ import msgspec
 from timeball._system import production_problem, users
 from timeball._system.processes import quote
 from timeball.client.runtime.directory_layout import BACKUPS, DATA, SETTINGS
+from timeball.cluster.backup.own_copies import GROWN_FROM
 from timeball.cluster.backup.restore import data_files, require_empty
 from timeball.cluster.cli.node_choice import choose_directory
 from timeball.cluster.cli.ownership import keeping_owner
@@ -107,6 +109,8 @@ def _move(directory: Path, settings: Settings, target: Path) -> Path:
             with keeping_owner(directory, advises=False):
                 source = _retire(directory, grown, target)
         target.chmod(0o700)
+        # An erase in the cluster names the old data for as long as that exists.
+        (target / GROWN_FROM).write_bytes(os.fsencode(directory.absolute()))
         _copy_data(source, target)
     return source.parent
 

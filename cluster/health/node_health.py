@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator
 import msgspec
 
 from timeball.client.messages import NodeProblem, Severity, clip
+from timeball.cluster.archive import room
 from timeball.cluster.archive.interface import Archive
 from timeball.cluster.derived.failures import MEMBER_LIST, DerivedViews
 from timeball.cluster.health.awaited_tasks import AwaitedTasks
@@ -52,6 +53,8 @@ class Report(msgspec.Struct, frozen=True):
     compacted_index: int = 0
     awaited: tuple[int, ...] = ()
     """See `AwaitedTasks`."""
+    copies: tuple[str, ...] = ()
+    """The paths of the copies of its data that no erase reaches."""
 
 
 _decode = msgspec.msgpack.Decoder(Report).decode
@@ -65,6 +68,8 @@ class HealthMonitor:
         self.sources: list[Callable[[], Iterable[Found]]] = []
         """Each gives some of this node's current problems, and is called every `PERIOD_S`."""
         self.own_compacted_index: Callable[[], int] = lambda: 0
+        self.own_copies: Callable[[], list[str]] = list
+        self._copies: tuple[str, ...] = ()
         self.awaited_tasks = AwaitedTasks()
         self._name = name
         self._replica = replica
@@ -76,6 +81,7 @@ class HealthMonitor:
         self._promotable: list[ClusterMember] = []
         self._announced = Report()
         self._repeat_at_s = self._hand_over_at_s = 0.0
+        self._list_copies_at_s = 0.0
         # Peers take a node without any report for an older release, so it starts with an empty one.
         replica.announce(msgspec.msgpack.encode(self._announced))
         # A voter may become the leader, and the others must be able to forward requests to it.
@@ -103,6 +109,13 @@ class HealthMonitor:
         if name == self._name:
             return self.own_compacted_index()
         return self._reports.get(name, Report()).compacted_index
+
+    def copies(self) -> list[tuple[str, str]]:
+        """Return the node and the path of each known copy of the data that no erase reaches."""
+        found = [(self._name, path) for path in self.own_copies()]
+        for name in self._replica.members.names:
+            found += [(name, path) for path in self._reports.get(name, Report()).copies]
+        return found
 
     def address_failure(self, name: str) -> str | None:
         """Say which nodes cannot reach a member over HTTP, and why; None if none has said so."""
@@ -217,12 +230,17 @@ class HealthMonitor:
         now_s = asyncio.get_running_loop().time()
         problems = tuple(self._own_problems())
         compacted = self.own_compacted_index()
+        # This reads the disk, so it is done only now and then, and only for peers.
+        if now_s >= self._list_copies_at_s and self._replica.peers():
+            self._list_copies_at_s = now_s + REPEAT_S
+            self._copies = tuple(self.own_copies())
         report = Report(
             problems=problems,
             reached=own.reached,
             failures=own.failures,
             compacted_index=compacted,
             awaited=self.awaited_tasks.own(),
+            copies=self._copies,
         )
         if report != self._announced or now_s >= self._repeat_at_s:
             self._announced = report
@@ -274,6 +292,9 @@ def storage_problems(member: Member, archive: Archive) -> Iterator[Found]:
         yield "archive", "warning", status.detail
     elif status.damaged_copy:
         yield "archive", "warning", status.damaged_copy
+    if archive.fullness_pct >= room.WARNING_PCT:
+        severity: Severity = "critical" if room.is_full(archive) else "warning"
+        yield "archive_full", severity, room.describe(archive)
 
 
 def view_problems(views: DerivedViews) -> Iterator[Found]:

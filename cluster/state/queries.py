@@ -321,11 +321,11 @@ class StateReader:
         return self._store.compaction
 
     def oldest_finished(self, limit: int) -> list[Execution]:
-        """Return the oldest dead executions and the oldest other finished ones, `limit` of each."""
+        """Return all dead executions, and up to `limit` of the oldest other finished ones."""
         store = self._store
         # The archive holds on to these while it has a gap, because retention deletes them next.
         finished = [one for one in islice(store.finished, limit) if isinstance(one, Execution)]
-        return [*islice(store.dead, limit), *finished]
+        return [*store.dead, *finished]
 
     def api_key(self, digest: bytes) -> ApiKey | None:
         """Return the API key with this SHA-256 digest. It may be revoked or expired."""

@@ -60,6 +60,7 @@ _WORKERS_UNKNOWN = (
 )
 _PROBLEM_TITLES = {
     "archive": "The archive of node {} is degraded",
+    "archive_full": "The archive of node {} is filling up",
     "ca_certificate": "The CA certificate of node {} needs renewal",
     "certificate": "The certificate of node {} needs renewal",
     "configuration": "The configuration file of node {} is invalid",

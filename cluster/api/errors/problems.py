@@ -65,6 +65,8 @@ def as_timeball_error(error: Exception, *, leader_url: str = "") -> TimeballErro
             return Conflict(str(error))
         case consensus.Overloaded() | consensus.Expired() | consensus.TooManyReads():
             return Overloaded(str(error), retry_after_ms=RETRY_MS)
+        case consensus.NoRoom():
+            return cluster_full(str(error))
         case consensus.DiskFull():
             return StorageFull(str(error), retry_after_ms=STORAGE_RETRY_MS)
         case consensus.EntryTooLarge():

@@ -25,8 +25,8 @@ _NEW_NAME = "new.tmp"
 _MOVING_LOG_NAME = "damaged-wal.tmp"
 LOG_BYTES = 4 * 1024 * 1024
 """A write-ahead log that is longer than this is copied into the file, and then cut to this size."""
-ORDINARY, FAILED, LATEST_RUNS, STATISTICS, REMOVALS = range(5)
-"""What space is used for. The first three are the kinds of block."""
+ORDINARY, DEAD_LETTERS, LATEST_RUNS, STATISTICS, REMOVALS, FAILED_WORKFLOWS = range(6)
+"""What space is used for. All but `STATISTICS` and `REMOVALS` are kinds of block."""
 WAITING = -1
 """`indexed.shard` of a block that is yet to be indexed; see `value_index`."""
 
@@ -177,6 +177,10 @@ def open_for_writing(directory: Path | None, *, may_be_empty: bool = True) -> sq
             db.execute(f"PRAGMA {pragma}")
         if not scalar(db, "SELECT 1 FROM sqlite_master WHERE name = 'indexed'"):
             db.executescript(f"BEGIN; {_VALUE_INDEX} COMMIT;")
+        # An archive of an earlier release lacks this index, and that release can still use it.
+        db.execute(
+            "CREATE INDEX IF NOT EXISTS blocks_without_lane ON blocks (kind) WHERE lane = ''"
+        )
     except BaseException:
         db.close()
         raise

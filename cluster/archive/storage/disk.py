@@ -7,10 +7,10 @@ The archive aims for the highest of these amounts of free space that it can reac
     2       keep a margin                below 1.25, or lastingly   successes
     1.3     lead                         below 1.25                 successes
     0.375   accept log entries           below 0.3125               successes
-    0.375   accept log entries           lastingly below 0.3125     anything, dead letters last
+    0.375   accept log entries           lastingly below 0.3125     all that is not promised
 
 Deleting rows needs a write. So the archive keeps a reserve file, which it deletes on a full disk.
-A damaged file that was set aside is deleted before any record, if that can help the journal.
+`retention` says what is promised. If only that is left, the journal stops and writes are refused.
 """
 
 from __future__ import annotations
@@ -26,12 +26,11 @@ from timeball._system import files
 from timeball.cluster.archive.storage.database import (
     DAMAGED_NAME,
     FILE_NAME,
-    ORDINARY,
     delete_files,
     file_bytes,
-    scalar,
     used_bytes,
 )
+from timeball.cluster.archive.storage.retention import Retention
 
 MIN_BYTES = 1024 * 1024
 """The archive does not shrink below this for a full disk."""
@@ -82,7 +81,7 @@ class ArchiveDisk:
         """Return whether the rest of the space is needed to delete rows."""
         return free < min(self._reserve_bytes, _WRITING * self._mark)
 
-    def update_plan(self, db: sqlite3.Connection, free: int) -> None:
+    def update_plan(self, db: sqlite3.Connection, retention: Retention, free: int) -> None:
         """Set `low` and `plan`, and keep the reserve while there is space for it."""
         margin = free - _MARGIN * self._mark
         # `low` ends only at a higher level, or copying records back would at once set it again.
@@ -94,11 +93,6 @@ class ArchiveDisk:
             if not self.low and margin >= self._reserve_bytes and file_bytes(db) > 2 * MIN_BYTES:
                 self._keep_reserve()
             return
-        if self.damaged_copy():
-            reachable = free + self._size_of(DAMAGED_NAME) + self._size_of(FILE_NAME)
-            if any(free < level * self._mark <= reachable for level in (_LEADING, _WRITING)):
-                self.delete_damaged_copy()
-                free = self.free_bytes()
         now = time.monotonic()
         plan = self.plan
         self._below_since = {
@@ -107,9 +101,11 @@ class ArchiveDisk:
             if free < level * self._mark
         }
         if plan is None or free >= plan.free_bytes or now - plan.made_at >= _PLAN_S:
-            self.plan = self._new_plan(db, free, now)
+            self.plan = self._new_plan(db, retention, free, now)
 
-    def _new_plan(self, db: sqlite3.Connection, free: int, now: float) -> Plan | None:
+    def _new_plan(
+        self, db: sqlite3.Connection, retention: Retention, free: int, now: float
+    ) -> Plan | None:
         below = self._below_since
         lasting = {level for level, since in below.items() if now - since >= LASTING_S}
         used = used_bytes(db)
@@ -117,19 +113,16 @@ class ArchiveDisk:
         unused = self._size_of(FILE_NAME) + self._size_of(f"{FILE_NAME}-wal") - used
         if self.is_full(free):
             unused += self._size_of("reserve")
-        records = max(0, used - MIN_BYTES)
-        successes = min(
-            records, scalar(db, "SELECT sum(bytes) FROM usage WHERE kind = ?", ORDINARY)
-        )
         for aim, applies, everything in (
             (_MARGIN, _LEADING in below or _MARGIN in lasting, False),
             (_LEADING_AIM, _LEADING in below, False),
             (_WRITING_AIM, _WRITING in below, False),
-            # A dead letter is work that may still be retried, so a brief shortage must not cost it.
+            # Statistics cover years, so a brief shortage must not cost them.
             (_WRITING_AIM, _WRITING in lasting, True),
         ):
             needed = max(0, int(aim * self._mark) - free - unused)
-            if applies and needed <= (records if everything else successes):
+            spare = min(max(0, used - MIN_BYTES), retention.spare_bytes(everything=everything))
+            if applies and needed <= spare:
                 return Plan(max(MIN_BYTES, used - needed), everything, aim * self._mark, now)
         return None
 

@@ -77,7 +77,6 @@ class StorageEngine:
         disk = self._disk
         opening = isinstance(command, commands.Open)
         if failure.detail == _DISK_FULL and disk is not None:
-            disk.delete_damaged_copy()
             # The reserve is for opening and for deleting. Ordinary writes would only use it up.
             if opening or disk.plan:
                 disk.release_reserve()

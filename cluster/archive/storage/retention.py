@@ -1,13 +1,18 @@
 """Decides which block a row goes into, and which blocks are deleted when.
 
-By age    a row expires after its queue's limit, or else the node's. The latest runs of a recurring
-          job are exempt from the node's limit for `LATEST_RUNS_MS`, or until the job ends.
-By size   the oldest ordinary block goes first, but its latest runs stay. Failures and latest runs
-          go only while they exceed their share, or when nothing else is left.
-For space the oldest ordinary blocks go, and failures last of all; see `disk`. The range is noted,
-          so that its records are copied back from a peer.
+A *lane* is a queue with limits of its own. All other queues share the lane "".
 
-Dead letters are counted whenever they are deleted, so that the node reports them.
+By age    a row expires after its queue's limit, or else the node's. Dead letters and failed
+          workflows are exempt from the node's limit. So are the latest runs of a recurring job, for
+          `LATEST_RUNS_MS` or until the job ends.
+By size   the oldest ordinary block of the largest lane goes first, but its latest runs stay. Other
+          kinds go only while they exceed their share.
+For space blocks go in the same order, and then the other kinds; see `disk`. The range is noted, so
+          that its records are copied back from a peer.
+
+Two things are *promised*, and only a limit of their own queue deletes them: dead letters, and the
+history of a queue that keeps it at least as long as the node would. A shorter limit asks for less
+history, so it promises none. The node refuses new jobs before promised records fill the archive.
 """
 
 from __future__ import annotations
@@ -17,10 +22,11 @@ from itertools import islice
 
 from timeball.cluster.archive.commands import FIRST_CELL, Evicted, RetentionByQueue, RetentionPolicy
 from timeball.cluster.archive.rows import DEAD, JOB_NOMINAL_MS, STEPS, WORKFLOW, Item, Row
-from timeball.cluster.archive.storage import statistics
+from timeball.cluster.archive.storage import statistics, workflows
 from timeball.cluster.archive.storage.blocks import Block, Blocks
 from timeball.cluster.archive.storage.database import (
-    FAILED,
+    DEAD_LETTERS,
+    FAILED_WORKFLOWS,
     LATEST_RUNS,
     ORDINARY,
     REMOVALS,
@@ -33,17 +39,37 @@ from timeball.cluster.archive.storage.terms import queue_term
 
 LATEST_RUNS_MS = 3 * 366 * 86_400_000
 """Enough for 30 runs of a monthly job."""
+_FOR_EVER_MS = 2**60
 _HOUR_MS = 3_600_000
 _RECHECK_MS = 86_400_000
 """How often blocks of latest runs are searched for runs that are no longer among the latest."""
-_SHARES = {FAILED: 0.5, LATEST_RUNS: 0.2, STATISTICS: 0.15, REMOVALS: 0.05}
-"""The part of the size limit up to which each kind is safe from a flood of the others."""
+_SHARES = {LATEST_RUNS: 0.2, STATISTICS: 0.15, FAILED_WORKFLOWS: 0.1, REMOVALS: 0.05}
+"""The part of the node's size limit up to which each kind is safe from a flood of the others."""
+_LANE_SHARES = {DEAD_LETTERS: 0.5, **_SHARES}
+"""The same for a queue's own size limit."""
+
+_Usage = dict[int, dict[str, int]]
+"""Bytes by kind and lane."""
 
 
-def _has_failed(row: Item) -> bool:
-    if not isinstance(row, Row):
-        return False
-    return row.state == DEAD or (row.state in (WORKFLOW, STEPS) and row.reason == "failed")
+def _kind_of(row: Item) -> int:
+    if row.state == DEAD:
+        return DEAD_LETTERS
+    if isinstance(row, Row) and row.state in (WORKFLOW, STEPS) and row.reason == "failed":
+        return FAILED_WORKFLOWS
+    return ORDINARY
+
+
+def _size(usage: _Usage, kind: int) -> int:
+    return sum(usage.get(kind, {}).values())
+
+
+def _total(usage: _Usage) -> int:
+    return sum([_size(usage, kind) for kind in usage])
+
+
+def _over_their_share(usage: _Usage, shares: dict[int, float], limit: int) -> list[int]:
+    return [kind for kind, share in shares.items() if _size(usage, kind) > share * limit]
 
 
 class Retention:
@@ -63,13 +89,12 @@ class Retention:
             return {("", ORDINARY): list(rows)} if rows else {}
         groups: dict[tuple[str, int], list[Item]] = {}
         for row in rows:
-            key = (self._lane_of(row), FAILED if _has_failed(row) else ORDINARY)
-            groups.setdefault(key, []).append(row)
+            groups.setdefault((self._lane_of(row), _kind_of(row)), []).append(row)
         return groups
 
     def add(self, rows: list[Item], segment: int, lane: str, kind: int) -> None:
         """Store one group as a block. No row stays more than an eighth beyond its age limit."""
-        keep_ms = self._keep_ms(lane)
+        keep_ms = self._keep_ms(lane, kind)
         check_ms = min(rows[-1].finished_ms, rows[0].finished_ms + keep_ms // 8) + keep_ms
         self._blocks.add(rows, segment, lane, kind, check_ms)
 
@@ -84,8 +109,7 @@ class Retention:
                 " WHERE check_ms != 0",
                 (progress.keep_ms,),
             )
-            # A lane is a queue with limits of its own. A `check_ms` of 0 makes `_expire` regroup
-            # the block's rows.
+            # A `check_ms` of 0 makes `_expire` regroup the block's rows.
             db.execute("UPDATE blocks SET check_ms = 0 WHERE lane != ''")
         if queues is not None:
             for queue in {name for name, _ in queues.items() ^ progress.queues.items()}:
@@ -112,17 +136,30 @@ class Retention:
         for lane in self._lanes_over_their_size():
             limit = self._progress.queues[lane][1]
             for _ in range(steps):
-                usage = self._usage(lane)
-                if sum(usage.values()) <= limit or not self._evict(lane, usage, limit, now_ms):
+                if not self._evict_from_lane(lane, limit, now_ms):
                     break
             else:
                 busy = True
         for _ in range(steps):
             if used_bytes(self._db) <= max_bytes:
                 return busy
-            if not self._evict(None, self._usage(None), max_bytes, now_ms):
+            usage = self._unpromised()
+            kinds = [*_over_their_share(usage, _SHARES, max_bytes), ORDINARY]
+            if not self._evict(usage, kinds, now_ms):
                 return busy
         return True
+
+    def kept_bytes(self) -> int:
+        """Return how much of the file the size limit cannot free; 0 if nothing is promised."""
+        total = _total(self._usage())
+        usage = self._unpromised()
+        kept = total - _total(usage)
+        if not kept:
+            return 0
+        for kind, share in _SHARES.items():
+            kept += min(_size(usage, kind), int(share * self._policy.max_bytes))
+        # The usage is an estimate that leaves out SQLite's own overhead.
+        return used_bytes(self._db) * kept // total
 
     def _lane_of(self, row: Item) -> str:
         return row.queue if row.queue in self._progress.queues else ""
@@ -130,30 +167,36 @@ class Retention:
     def _own_keep_ms(self, queue: str) -> int:
         return self._progress.queues.get(queue, (0, 0))[0]
 
-    def _keep_ms(self, queue: str) -> int:
-        return self._own_keep_ms(queue) or self._policy.keep_ms
+    def _keep_ms(self, queue: str, kind: int) -> int:
+        default_ms = _FOR_EVER_MS if kind == DEAD_LETTERS else self._policy.keep_ms
+        return self._own_keep_ms(queue) or default_ms
 
-    def _drop(self, block: Block, kept: list[Row], cause: str) -> int:
-        """Delete a block, of which the caller stores `kept` again. Return the dead letters lost."""
+    def _drop(self, block: Block, kept: list[Row], cause: str) -> None:
+        """Delete a block, of which the caller stores `kept` again. Count the dead letters lost."""
         dead = scalar(self._db, "SELECT sum(count) FROM dead_groups WHERE block = ?", block.id)
         dead -= sum([row.state == DEAD for row in kept])
         if dead:
             dropped = self._progress.dropped
             dropped[cause] = dropped.get(cause, 0) + dead
         self._blocks.delete(block)
-        return dead
 
     # By age.
 
     def _expire(self, block: Block, now_ms: int) -> None:
-        expired = block.check_ms != 0 and block.last_ms + self._keep_ms(block.lane) <= now_ms
-        # Runs of schedules may be exempt, so only a block without any can go unread.
-        if expired and not block.recurring:
+        keep_ms = self._keep_ms(block.lane, block.kind)
+        expired = block.check_ms != 0 and block.last_ms + keep_ms <= now_ms
+        # Runs of schedules and failed workflows may be exempt, so their blocks cannot go unread.
+        if expired and not block.recurring and block.kind != FAILED_WORKFLOWS:
             self._drop(block, [], "age")
             return
-        rows = self._blocks.rows(block)
-        old = [row for row in rows if row.finished_ms + self._keep_ms(row.queue) <= now_ms]
-        young = [row for row in rows if row.finished_ms + self._keep_ms(row.queue) > now_ms]
+        old: list[Row] = []
+        young: list[Row] = []
+        for row in self._blocks.rows(block):
+            is_old = row.finished_ms + self._keep_ms(row.queue, _kind_of(row)) <= now_ms
+            if is_old and not self._is_lasting_failure(row, now_ms):
+                old.append(row)
+            else:
+                young.append(row)
         exempt = [
             row
             for row in old
@@ -164,7 +207,20 @@ class Retention:
         self._drop(block, latest + young, "age")
         self._add_latest(latest, block.segment, now_ms)
         for (lane, kind), group in self.split(young).items():
-            self.add(group, block.segment, lane, kind)
+            if kind == FAILED_WORKFLOWS and not self._own_keep_ms(lane):
+                # A retry may end one in another way, and nothing reports that to this block.
+                check_ms = max(now_ms, group[-1].finished_ms) + self._policy.keep_ms
+                self._blocks.add(group, block.segment, lane, kind, check_ms)
+            else:
+                self.add(group, block.segment, lane, kind)
+
+    def _is_lasting_failure(self, row: Row, now_ms: int) -> bool:
+        """Whether a row is of a workflow that is still failed, and within its queues' limits."""
+        if _kind_of(row) != FAILED_WORKFLOWS:
+            return False
+        queues = workflows.queues_if_failed(self._db, row.job)
+        limits_ms = [self._own_keep_ms(queue) or _FOR_EVER_MS for queue in queues]
+        return row.finished_ms + min(limits_ms, default=0) > now_ms
 
     def _latest_runs(self, rows: list[Row]) -> list[Row]:
         """Return the latest runs of the jobs that have not ended. Their block must still exist."""
@@ -202,17 +258,34 @@ class Retention:
         sizes = self._db.execute("SELECT lane, sum(bytes) FROM usage WHERE lane != '' GROUP BY 1")
         return [lane for lane, size in sizes if 0 < queues.get(lane, (0, 0))[1] < size]
 
-    def _usage(self, lane: str | None) -> dict[int, int]:
-        """Return the bytes of each kind, in one lane or in all."""
-        if lane is None:
-            return dict(self._db.execute("SELECT kind, sum(bytes) FROM usage GROUP BY 1"))
-        return dict(self._db.execute("SELECT kind, bytes FROM usage WHERE lane = ?", (lane,)))
+    def _usage(self, only_lane: str | None = None) -> _Usage:
+        usage: _Usage = {}
+        sql = "SELECT kind, lane, bytes FROM usage WHERE bytes > 0 AND coalesce(lane = ?, 1)"
+        for kind, lane, size in self._db.execute(sql, (only_lane,)):
+            usage.setdefault(kind, {})[lane] = size
+        return usage
 
-    def _evict(self, lane: str | None, usage: dict[int, int], limit: int, now_ms: int) -> bool:
-        """Free some space. Return False if there is nothing left to delete."""
-        over = [kind for kind, share in _SHARES.items() if usage.get(kind, 0) > share * limit]
-        kinds = (*over, ORDINARY, FAILED, STATISTICS, LATEST_RUNS, REMOVALS)
-        kind = next((kind for kind in kinds if usage.get(kind)), None)
+    def _unpromised(self) -> _Usage:
+        """Return the usage of what may be deleted to make room."""
+        usage: _Usage = {}
+        for kind, lanes in self._usage().items():
+            for lane, size in lanes.items():
+                if kind != DEAD_LETTERS and self._own_keep_ms(lane) < self._policy.keep_ms:
+                    usage.setdefault(kind, {})[lane] = size
+        return usage
+
+    def _evict_from_lane(self, lane: str, limit: int, now_ms: int) -> bool:
+        """Delete a block of a lane, if it exceeds its own limit. Return whether it did."""
+        usage = self._usage(lane)
+        if _total(usage) <= limit:
+            return False
+        over = _over_their_share(usage, _LANE_SHARES, limit)
+        kinds = [*over, ORDINARY, FAILED_WORKFLOWS, DEAD_LETTERS, LATEST_RUNS]
+        return self._evict(usage, kinds, now_ms)
+
+    def _evict(self, usage: _Usage, kinds: list[int], now_ms: int) -> bool:
+        """Free some space of the first of `kinds` that has any. Return False if none has."""
+        kind = next((kind for kind in kinds if kind in usage), None)
         if kind is None:
             return False
         if kind == STATISTICS:
@@ -222,44 +295,58 @@ class Retention:
             return bool(
                 self._db.execute(f"DELETE FROM removals WHERE position IN ({oldest})").rowcount
             )
-        self._evict_block(self._oldest(kind, lane), now_ms, "size")
+        self._evict_block(self._oldest_of_largest(usage, kind), now_ms)
         return True
 
-    def _oldest(self, kind: int, lane: str | None = None) -> Block:
-        # SQLite uses the partial index `blocks_by_lane` only if the query repeats its condition.
-        condition = "kind = ?" if lane is None else "kind = ? AND lane = ? AND lane != ''"
-        parameters = (kind,) if lane is None else (kind, lane)
-        oldest = f"SELECT min(id) FROM blocks WHERE {condition}"
-        return self._blocks.get(scalar(self._db, oldest, *parameters))
+    def _oldest_of_largest(self, usage: _Usage, kind: int) -> Block:
+        lanes = usage[kind]
+        lane = max(lanes, key=lanes.__getitem__)
+        # SQLite uses a partial index only if the query repeats its condition.
+        of_lane = "lane != ''" if lane else "lane = ''"
+        sql = f"SELECT min(id) FROM blocks WHERE kind = ? AND lane = ? AND {of_lane}"
+        return self._blocks.get(scalar(self._db, sql, kind, lane))
 
-    def _evict_block(self, block: Block, now_ms: int, cause: str) -> int:
+    def _evict_block(self, block: Block, now_ms: int) -> None:
+        # Limits have changed since it was written, so it may have rows that are now promised.
+        if block.check_ms == 0:
+            self._expire(block, now_ms)
+            return
         spared = block.recurring and block.kind != LATEST_RUNS
         latest = self._latest_runs(self._blocks.rows(block)) if spared else []
-        dead = self._drop(block, latest, cause)
+        self._drop(block, latest, "size")
         self._add_latest(latest, block.segment, now_ms)
-        return dead
 
     # For disk space.
+
+    def spare_bytes(self, *, everything: bool) -> int:
+        """Return about how much `free_space` can delete."""
+        usage = self._unpromised()
+        return sum([_size(usage, kind) for kind in _spare_kinds(everything)])
 
     def free_space(self, now_ms: int, *, everything: bool) -> bool:
         """Delete the least valuable block. Return False if there is none that may be deleted."""
         progress = self._progress
-        usage = self._usage(None)
-        kinds = (ORDINARY, STATISTICS, LATEST_RUNS, FAILED) if everything else (ORDINARY,)
-        kind = next((kind for kind in kinds if usage.get(kind)), None)
+        usage = self._unpromised()
+        kind = next((kind for kind in _spare_kinds(everything) if kind in usage), None)
         if kind is None:
             return False
         if kind == STATISTICS:
             # This has the node copy the statistics from a peer once there is space again.
             progress.adopting = FIRST_CELL
             return statistics.evict(self._db)
-        block = self._oldest(kind)
-        dead = self._evict_block(block, now_ms, "disk") > 0
+        block = self._oldest_of_largest(usage, kind)
+        self._evict_block(block, now_ms)
         before = progress.evicted or Evicted(block.id - 1, 0, 0, dead_letters=False)
         progress.evicted = Evicted(
             min(before.after, block.id - 1),
             max(before.through, block.last_position),
             max(before.through_ms, block.last_ms),
-            before.dead_letters or dead,
+            before.dead_letters,
         )
         return True
+
+
+def _spare_kinds(everything: bool) -> tuple[int, ...]:
+    if everything:
+        return ORDINARY, STATISTICS, LATEST_RUNS, FAILED_WORKFLOWS
+    return (ORDINARY,)

@@ -33,6 +33,15 @@ def add(db: sqlite3.Connection, block_id: int, rows: Sequence[Row]) -> int:
     return sum([_INDEX_BYTES + len(value[-1]) for value in values])
 
 
+def queues_if_failed(db: sqlite3.Connection, workflow_id: int) -> list[str]:
+    """Return the queues of a workflow whose latest end is a failure; none for any other."""
+    sql = "SELECT summary FROM workflows WHERE id = ? AND state = 'failed'"
+    found = db.execute(sql, (workflow_id,)).fetchone()
+    if found is None:
+        return []
+    return [label.removeprefix(USES) for label in _decode(found[0]).labels]
+
+
 def find(db: sqlite3.Connection, command: ListWorkflows) -> Found:
     """List matching workflows by descending id."""
     wanted = command.wanted

@@ -148,11 +148,11 @@ class ArchiveWriter:
         announced = self._disk.plan
         self._budget.renew(behind=isinstance(command, Write) and command.behind)
         free = disk.free_bytes()
-        disk.update_plan(self._db, free)
+        disk.update_plan(self._db, self._retention, free)
         busy = disk.plan is not None
         # A plan is carried out only after a summary has announced it in `lacks`. Otherwise a read
         # could miss deleted records while the node still calls its archive complete.
-        if disk.plan and announced and announced.everything >= disk.plan.everything:
+        if disk.plan and announced:
             busy = self._shrink(disk.plan)
         if isinstance(command, Write) and disk.is_full(free):
             command = replace(command, backlog=[])  # so that an idle archive writes nothing
@@ -243,9 +243,8 @@ class ArchiveWriter:
         progress.dropped = {}
         evicted = progress.evicted
         plan = disk.plan
-        dead = (evicted and evicted.dead_letters) or (plan and plan.everything)
         lacks: Lacks = "nothing"
-        if dead:
+        if evicted and evicted.dead_letters:
             lacks = "dead letters"
         elif evicted or plan:
             lacks = "successes"
@@ -267,6 +266,7 @@ class ArchiveWriter:
             compacted=progress.compacted,
             lost_to_damage=progress.lost_to_damage,
             damaged_copy=disk.damaged_copy(),
+            kept_bytes=self._retention.kept_bytes(),
         )
 
     # From this node's log.

@@ -31,11 +31,12 @@ from timeball.cluster.state.model.records import (
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.timetables import outcome_of, record_outcome
 from timeball.cluster.state.model.workflows import RESET, Workflow, workflow_id_of
-from timeball.cluster.state.schema.bounds import INSTRUCTION_KEPT_MS, TRIM_STEP
+from timeball.cluster.state.schema.bounds import INSTRUCTION_KEPT_MS, MAX_SETTING, TRIM_STEP
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.feature_levels import (
     ENDED_GO_FIRST,
     FORGOTTEN_KEYS,
+    KEPT_DEAD_LETTERS,
     RESUMED_OVERDUE,
     SEPARATE_DEAD_RUNS,
     WAITING_RUNS,
@@ -130,7 +131,7 @@ def _trim_to_budget(store: Store, steps: int) -> None:
     store.count_other_bytes()
     allowed = allowed_bytes(store, memory.dead, _DEAD_PART)
     for _ in range(min(steps, len(store.dead))):
-        if memory.dead <= allowed or _is_about_to_resume(store):
+        if memory.dead <= allowed or keeps_all_dead(store) or _is_about_to_resume(store):
             break
         _remove_oldest_dead(store)
     excess = memory.used - memory.pressure_limit
@@ -139,6 +140,11 @@ def _trim_to_budget(store: Store, steps: int) -> None:
     store.count_other_bytes()
     if store.level < ENDED_GO_FIRST:
         _trim_ended_schedules(store, steps)
+
+
+def keeps_all_dead(store: Store) -> bool:
+    """Return whether memory may have the only copy of dead letters; see `leader_settings`."""
+    return store.settings.keep_dead == MAX_SETTING and store.level >= KEPT_DEAD_LETTERS
 
 
 def has_spare_schedules(store: Store) -> bool:

@@ -1,4 +1,4 @@
-"""Records `archive-1-indexed.sql`, an archive with something of everything, as SQL text.
+"""Records `archive-1-lanes.sql`, an archive with something of everything, as SQL text.
 
 Once its schema is released the file never changes: a new schema gets a new file.
 """
@@ -34,7 +34,7 @@ async def record(directory):
         await cluster.archive().caught_up()
         with closing(sqlite3.connect(cluster.file())) as db:
             lines = [*db.iterdump(), f"PRAGMA user_version = {SCHEMA_VERSION};\n"]
-    path = Path(__file__).with_name(f"archive-{SCHEMA_VERSION}-indexed.sql")
+    path = Path(__file__).with_name(f"archive-{SCHEMA_VERSION}-lanes.sql")
     path.write_text("\n".join(lines), "utf-8")
 
 

@@ -1,4 +1,4 @@
-"""An archive of schema 1 stays readable and writable, with or without its index of values."""
+"""An archive of schema 1 stays readable and writable, with or without its later indexes."""
 
 import sqlite3
 from contextlib import closing
@@ -24,7 +24,7 @@ def load(directory, version):
     return db
 
 
-@pytest.fixture(params=["1", "1-indexed"])
+@pytest.fixture(params=["1", "1-indexed", "1-lanes"])
 def engine(tmp_path, request):
     with closing(load(tmp_path, request.param)) as db:
         incarnation = database.load_progress(db).incarnation
@@ -45,7 +45,7 @@ def test_current_archive_schema_equals_the_recorded_one(tmp_path):
             return set(db.execute("SELECT sql FROM sqlite_master"))
 
     assert schema(database.open_for_writing(None)) == schema(
-        load(tmp_path, f"{database.SCHEMA_VERSION}-indexed")
+        load(tmp_path, f"{database.SCHEMA_VERSION}-lanes")
     )
 
 

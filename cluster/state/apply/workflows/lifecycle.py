@@ -14,6 +14,7 @@ from timeball.cluster.state.apply.retention import (
     allowed_bytes,
     has_spare_schedules,
     is_awaited_by_run,
+    keeps_all_dead,
 )
 from timeball.cluster.state.apply.workflows.graphs import (
     refusal_of_budget,
@@ -227,7 +228,7 @@ def trim_workflows(store: Store) -> None:
     if store.memory.used > store.memory.retention_limit:
         _trim_to_budget(store, index.finished, _FINISHED_PART)
         # Ended schedules are missed less, so they go first unless memory is short.
-        if _is_short(store) or not has_spare_schedules(store):
+        if (_is_short(store) or not has_spare_schedules(store)) and not keeps_all_dead(store):
             _trim_to_budget(store, index.failed, _FAILED_PART)
 
 

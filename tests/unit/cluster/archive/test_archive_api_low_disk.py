@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from support.archive.nodes import ArchiveNodes
+from support.archive.nodes import DAY_MS, ArchiveNodes
 from support.raft_harness import virtual
 from timeball.client.errors import NotFound, Unavailable
 
@@ -149,41 +149,34 @@ async def test_when_all_disks_fill_only_archived_successes_are_lost_and_it_is_re
         assert "lack of disk space" in nodes.archive(name).status().detail
 
 
-@pytest.mark.slow
 @virtual
-async def test_low_disk_evicts_dead_letters_last_with_a_warning_and_restores_them(
-    history_nodes, disks, monkeypatch, caplog
+async def test_a_full_disk_costs_no_dead_letter_and_no_promised_history(
+    history_nodes, disks, monkeypatch
 ):
-    nodes = await start(history_nodes, "abc")
-    dead, ids = await run(nodes, 4, "Boom"), await nodes.run(3)
+    nodes = await start(history_nodes)
+    await nodes.configure("billing", archive_keep_ms=90 * DAY_MS)
+    billing = await nodes.run(3, queue="billing")
+    dead, ids = await run(nodes, 4, "Boom"), await run(nodes, 3)
     await empty_logs(nodes)
+    monkeypatch.setattr(LASTING_S, 0)
     disks.leave("a", -5 * MIB)  # so that the reserve does not help
     await notice(nodes)
-    assert set(dead) <= set(await archived(nodes))
-
-    monkeypatch.setattr(LASTING_S, 0)
-    await notice(nodes)
     kept = await archived(nodes)
-    assert 0 < len(kept) < len(dead)
-    assert kept == dead[-len(kept) :]
-    assert "dead letters: the disk is full" in caplog.text
-    metric = f'dead_letters_dropped_total{{cause="disk"}} {len(dead) - len(kept)}.0'
-    assert metric.encode() in await nodes.nodes["a"].metrics.scrape()
-    with pytest.raises(Unavailable):
-        await nodes.client("a", timeout_ms=500).execution(dead[0])
+    assert {*billing, *dead} <= set(kept)
+    assert ids[0] not in kept
 
-    disks.leave("a", 100 * MARK)
+    disks.leave("a", -2 * MIB)
     await notice(nodes)
-    await nodes.complete()
-    assert await archived(nodes) == dead + ids[::-1]
+    assert {*billing, *dead} <= set(await archived(nodes))
 
 
 @virtual
-async def test_dead_letters_that_exceed_the_size_limit_are_reported(history_nodes, caplog):
-    nodes = history_nodes(keep=0, archive=f"max_bytes = {MIB}")
+async def test_dead_letters_that_exceed_their_queues_size_are_reported(history_nodes, caplog):
+    nodes = history_nodes(keep=0)
     await nodes.ready()
+    await nodes.configure("q", archive_max_bytes=MIB)
     dead = await run(nodes, 2, "Boom")
     dropped = len(dead) - len(await archived(nodes))
-    assert "dead letters: the archive has reached archive.max_bytes" in caplog.text
+    assert "dead letters: their queue has reached its archive_max_bytes" in caplog.text
     metric = f'dead_letters_dropped_total{{cause="size"}} {dropped}.0'
     assert metric.encode() in await nodes.nodes["a"].metrics.scrape()

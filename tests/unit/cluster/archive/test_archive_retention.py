@@ -31,8 +31,9 @@ async def test_archive_keeps_the_last_30_runs_of_a_nightly_job_despite_a_flood_o
 
 
 @virtual
-async def test_flood_of_failures_does_not_evict_all_successes_from_the_archive(tmp_path):
-    async with ArchiveNodes(tmp_path, settings=SMALL) as cluster:
+async def test_flood_of_failures_does_not_evict_all_successes_of_a_queue_with_a_size(tmp_path):
+    async with ArchiveNodes(tmp_path) as cluster:
+        await cluster.configure("q", archive_max_bytes=MIB)
         successes = await cluster.run(50, noise=1_000)
         for _ in range(20):
             dead = await cluster.run(100, "Boom", noise=1_000)
@@ -46,7 +47,8 @@ async def test_flood_of_failures_does_not_evict_all_successes_from_the_archive(t
 async def test_archived_records_expire_by_age_together_with_their_index_entries(tmp_path):
     async with ArchiveNodes(tmp_path, settings="keep_runs = 0") as cluster:
         await cluster.run(600)
-        await cluster.run(3, "Boom")
+        await cluster.configure("failing", archive_keep_ms=7 * DAY_MS)
+        await cluster.run(3, "Boom", queue="failing")
         await cluster.trigger(await cluster.recurring())
         await cluster.pass_ms(6 * DAY_MS)
         young = await cluster.run(2)

@@ -120,7 +120,7 @@ async def test_a_new_limit_expires_more_records_than_one_entry_may(history_nodes
 async def test_the_runs_of_a_deleted_schedule_go_with_the_retention(tmp_path):
     async with ArchiveNodes(tmp_path, settings=f"keep_ms = {HOUR_MS}") as cluster:
         deleted, kept = await cluster.recurring(), await cluster.recurring()
-        runs = {job: [await cluster.trigger(job, "E")] for job in (deleted, kept)}
+        runs = {job: [await cluster.trigger(job)] for job in (deleted, kept)}
         await cluster.pass_ms(2 * HOUR_MS)
         assert await cluster.found(job=deleted) == runs[deleted]
         await cluster.apply(CancelJobs([deleted]))

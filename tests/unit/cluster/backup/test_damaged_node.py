@@ -130,7 +130,7 @@ async def test_damaged_archive_is_set_aside_and_recovery_adds_it_to_the_later_hi
 
 
 @virtual
-async def test_one_damaged_archive_is_kept_until_the_journal_needs_its_space(tmp_path, monkeypatch):
+async def test_one_damaged_archive_is_kept_even_on_a_full_disk(tmp_path, monkeypatch):
     async with MovableNodes(tmp_path) as nodes:
         for _ in range(2):
             await nodes.run(20)
@@ -138,10 +138,10 @@ async def test_one_damaged_archive_is_kept_until_the_journal_needs_its_space(tmp
         (copy,) = tmp_path.glob("a/damaged*")
         assert copy.read_bytes() == cut
         needed = 1.25 * nodes.nodes["a"].settings.process.min_free_mib * 2**20
-        for lacking, is_kept in [(10 * len(cut), True), (len(cut), False)]:
-            monkeypatch.setattr(files, "free_bytes", lambda _, free=int(needed - lacking): free)
-            await nodes.archive().caught_up()
-            assert copy.exists() is is_kept
+        monkeypatch.setattr(files, "free_bytes", lambda _: int(needed - len(cut)))
+        await nodes.archive().caught_up()
+        assert copy.exists()
+        copy.unlink()
         monkeypatch.undo()
         await nodes.archive().caught_up()
         assert "file was damaged" in nodes.archive().status().detail
