@@ -80,12 +80,8 @@ def http_api() -> Interface:
                 facts += [f"returns {field}" for field in fields]
         verbs = ["accepts"] * (name in sent) + ["returns"] * (name in received)
         for field, kind in fields.items():
-            never = [("returns", repr(one)) for one in kind.get("x-request-only", ())]
             interface[f"{name}.{field}"] = unique(
-                f"{verb} {one}"
-                for verb in verbs
-                for one in _types(kind)
-                if (verb, one) not in never
+                f"{verb} {one}" for verb in verbs for one in _types(kind)
             )
     interface["problem types"] = sorted(
         {

@@ -200,8 +200,8 @@ RULES = (
         "delete-misses-a-newer-round",
         "A delete also cancels a round that has begun since its lookup.",
         "cluster/api/endpoints/job_updates.py::_cancel_of",
-        "body.whole_name or ",
-        "",
+        "body.whole_name",
+        "False",
         ["test_delete_also_cancels_a_round_that_begins_after_its_lookup"],
     ),
     Mutant(

@@ -3,6 +3,7 @@
 import asyncio
 from datetime import UTC, datetime, timedelta
 
+import msgspec
 import pytest
 
 from support.auth_nodes import AuthNodes
@@ -18,6 +19,7 @@ from timeball.client import (
     current_execution,
     use_client,
 )
+from timeball.client.messages import SchedulePreviewed
 from timeball.client.testing import RecordingCluster, VirtualCluster
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
@@ -206,7 +208,7 @@ async def test_full_buffer_skips_further_times_and_says_so():
     "schedule", [Cron("@daily", overlap="buffer_all"), Every(months=1, overlap="buffer_all")]
 )
 @virtual
-async def test_buffer_all_is_exact_in_python_and_absent_where_older_clients_read(deliver, schedule):
+async def test_buffer_all_is_shown_as_it_is(deliver, schedule):
     nodes = await AuthNodes().start()
     with use_client(api := nodes.client()):
         await deliver.aput_schedule("ann", schedule)
@@ -221,4 +223,23 @@ async def test_buffer_all_is_exact_in_python_and_absent_where_older_clients_read
         ("POST", "/v1/schedules/find", {"of_task": {"task": "deliver", "app": "shop"}}),
     ):
         text = str(await nodes.admin(*request))
-        assert text.count("buffer_all") == text.count("'exact_overlap': 'buffer_all'") == 1
+        assert "'overlap': 'buffer_all'" in text
+        assert "buffer_one" not in text
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({"schedule": Every(months=1)}, Every(months=1)),
+        ({"schedule": Every(86_400_000), "exact_schedule": Every(months=1)}, Every(months=1)),
+        (
+            {"schedule": Cron("@daily", overlap="buffer_one"), "exact_overlap": "buffer_all"},
+            Cron("@daily", overlap="buffer_all", catch_up="one"),
+        ),
+    ],
+    ids=["exact", "nearest interval", "nearest overlap from 0.24"],
+)
+def test_client_reads_the_exact_schedule_from_each_form_of_a_response(fields, expected):
+    body = msgspec.json.encode({"fires": [], "exhausted": False, **fields})
+    view = msgspec.json.decode(body, type=SchedulePreviewed)
+    assert msgspec.json.encode(view.schedule) == msgspec.json.encode(expected)

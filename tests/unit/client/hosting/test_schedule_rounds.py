@@ -135,16 +135,15 @@ async def test_replayed_dead_letter_waits_for_the_run_of_a_later_round(cluster):
 
 
 @pytest.mark.parametrize("delay", [MINUTE, DAY], ids=["due", "ahead"])
-async def test_cancel_of_the_id_from_a_lookup_is_a_delete(cluster, delay):
-    """That is all that `delete_schedule` of release 0.23 sends."""
+async def test_cancel_of_the_whole_name_by_the_id_from_a_lookup_is_a_delete(cluster, delay):
     await put_due(cluster, "first")
     second = await remind.aput_schedule("ann", At(cluster.now + delay), "second")
     await cluster.advance(minutes=2)
     client = cluster.client()
     place = (await client.find_schedules(schedule_lookups.of_task(remind, "ann"))).place
     found_id = place.job_id or place.ended_job_id
-    assert (await client.job(found_id)).job_id == second.job_id
-    await client.cancel(found_id)
+    assert found_id == second.job_id
+    await client.cancel(found_id, whole_name=True)
     await work(cluster, 2 * DAY)
     assert log == []
 
@@ -323,7 +322,7 @@ async def test_past_timer_is_accepted_only_during_a_run_and_after_its_time(clust
         await cluster.advance(minutes=5)
         with pytest.raises(InvalidRequest, match="no future run time"):
             await remind.aput_schedule("ann", At(START), "too early")
-        # A client of release 0.23 does not say that the put comes from the run.
+        # Like the check before an outbox row, these puts do not name the run.
         for status in ("created", "unchanged"):
             put = await remind.aput_schedule("ann", At(START + 2 * MINUTE), "second")
             assert put.status == status
