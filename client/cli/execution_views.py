@@ -44,11 +44,6 @@ def describe_payload(payload: Any) -> list[tuple[str, object]]:
     ]
 
 
-def attempt_number(lease: AttemptView) -> int:
-    """Return the attempt that a lease begins or resumes. An older node numbers only leases."""
-    return lease.attempt or lease.number
-
-
 def attempts_begun(view: ExecutionView) -> int:
     """Count the attempts against the limit, with the one that is suspended."""
     # A suspension uses no attempt, so `attempts_used` lacks the attempt that it interrupts.

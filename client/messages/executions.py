@@ -60,7 +60,7 @@ class AttemptView(Answer, frozen=True):
     suspended: bool = False
     """Whether it ended with a suspension. Its `outcome` is then "released"."""
     attempt: int = 0
-    """The attempt that it begins or resumes; 0 if the node does not report it."""
+    """The attempt that it begins or resumes."""
     resumption: int = 0
     """Which resumption of the execution it is; 0 if it begins an attempt."""
 
@@ -216,7 +216,6 @@ class FoundExecution(ExecutionView, frozen=True, kw_only=True):
     """The app that has enqueued it, if the cluster has recorded one."""
     on_end: Reaction | None = None
     priority: int | None = None
-    """An older node does not report it."""
 
 
 class EndedJob(Answer, frozen=True, kw_only=True):

@@ -28,8 +28,8 @@ STORED_MARK: Final = b"\x00timeball:value"
 ENCODED_REFERENCE: Final = b"\xa7$stored\xc4\x2f" + STORED_MARK
 """Part of a reference in MessagePack. No text and no value from JSON can contain it."""
 CANNOT_LOAD: Final = (
-    "a value is in an object store, and the worker cannot load it: upgrade the worker to 0.13.0, "
-    f"or make an HTTP worker send `Prefer: {PREFER_STORED}`"
+    "a value is in an object store, and the worker cannot load it: make an HTTP worker send "
+    f"`Prefer: {PREFER_STORED}`"
 )
 STORED_PREFIX_BYTES: Final = 8
 """This much of a hash is compared to find unused values. A collision only keeps one for longer."""

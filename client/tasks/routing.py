@@ -32,7 +32,7 @@ class UnknownTask(Exception):
 
     A worker normally gets only the jobs of its own tasks. It may get another if it has too many
     tasks to name in a claim, if the job's task name is too long for a claim, or if the job was
-    created before all nodes ran release 0.4.0. The attempt fails and is retried by the retry
+    stored by a release before 0.4.0. The attempt fails and is retried by the retry
     policy, because a newer worker may have the task.
     """
 

@@ -84,7 +84,7 @@ CONFIGURED_KEYS = (ADMIN, READER)
 STORED_KEYS = (APP, WORKER, ON_CALL, DEVELOPER, TESTER)
 
 _COMMANDS = {
-    r"worker\b(?!s)|notify worker|schedule declare|store clean": WORKER,
+    r"worker\b(?!s)|notify worker|store clean": WORKER,
     r"job erase": ADMIN,
     r"deploy apply|dead purge|queue (set|clear-limits)|apikey|notify (put|delete|test)": ADMIN,
     r"cluster (add|backup|compact|confirm-backup|move|remove|repair-time|snapshot|transfer)": ADMIN,

@@ -79,8 +79,8 @@ def _show_status(cli: CliContext, digest: bool, read_options: dict[str, Any]) ->
     full = [  # a follower's own view does not know them
         f"queue {queue.name} is full. {reason.advice}"
         for queue in counts.values()
-        for reason in queue.wait_reasons or [queue.wait_reason]
-        if queue.waiting_for_room and reason and reason.cause in _CAUSES_IN_FULL_QUEUES
+        for reason in queue.wait_reasons
+        if queue.waiting_for_room and reason.cause in _CAUSES_IN_FULL_QUEUES
     ]
     if problems := health.problems(view) + full:
         for problem in problems:

@@ -14,7 +14,6 @@ from timeball.client.cli.commands import actions, checkpoints, pauses
 from timeball.client.cli.commands.history import export, search
 from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
 from timeball.client.cli.execution_views import (
-    attempt_number,
     attempts_begun,
     describe_payload,
     describe_waits,
@@ -25,7 +24,6 @@ from timeball.client.cli.execution_views import (
 )
 from timeball.client.cli.options import duration_option, option
 from timeball.client.cli.options.types import FORMS, LIST_TIME
-from timeball.client.definitions.sensitive import masked_payload
 from timeball.client.messages import ENDED, MAX_DELAY_MS, AttemptView, ExecutionView, WaitReason
 from timeball.client.runtime.logs import printable
 
@@ -58,8 +56,7 @@ def get(cli: CliContext, /, execution_id: str, show_sensitive: bool, **read_opti
         view = await client.execution(execution_id, **read_options)
         payload = await payload_of(client, view, show_sensitive, **read_options)
         stored = await checkpoints.read_stored(client, view, **read_options)
-        # An older node ignores the request to mask sensitive arguments.
-        return view, payload if show_sensitive else masked_payload(payload), stored
+        return view, payload, stored
 
     view, payload, stored = cli.call(read)
     reason = None
@@ -100,12 +97,12 @@ def logs(cli: CliContext, /, execution_id: str, attempt: int | None, **read_opti
     """Show what an execution's attempts printed or logged. Control characters are escaped."""
     view = cli.call(lambda client: client.execution(execution_id, **read_options))
     # `view.attempts` has one item for each lease, so an attempt that was resumed has several.
-    attempts = [one for one in view.attempts if attempt in (None, attempt_number(one))]
+    attempts = [one for one in view.attempts if attempt in (None, one.attempt)]
     if attempt is not None and not attempts:
-        kept = ", ".join(dict.fromkeys(str(attempt_number(one)) for one in view.attempts)) or "none"
+        kept = ", ".join(dict.fromkeys(str(one.attempt) for one in view.attempts)) or "none"
         raise click.ClickException(f"the execution has no attempt {attempt}; it has: {kept}")
     outputs = [
-        {"attempt": attempt_number(one), "outcome": one.outcome, "output": one.output}
+        {"attempt": one.attempt, "outcome": one.outcome, "output": one.output}
         | ({"resumption": one.resumption} if one.resumption else {})
         for one in attempts
     ]
@@ -193,7 +190,7 @@ def _format_details(view: ExecutionView, payload: Any, reason: WaitReason | None
         [first, "worker", "token", "outcome", "claimed", "finished", "progress", "error"],
         [
             (
-                _lease_name(attempt) if resumed else attempt_number(attempt),
+                _lease_name(attempt) if resumed else attempt.attempt,
                 attempt.worker,
                 attempt.token,
                 "suspended" if attempt.suspended else attempt.outcome,
@@ -250,9 +247,9 @@ def _describe_attempts(view: ExecutionView) -> str:
     parts = [f"{begun} of {view.max_attempts}"]
     if view.attempts:
         latest = view.attempts[-1]
-        if (uncounted := attempt_number(latest) - begun) > 0:
+        if (uncounted := latest.attempt - begun) > 0:
             parts.append(f"{uncounted} more not counted")
-        if resumed := latest.number - attempt_number(latest):
+        if resumed := latest.number - latest.attempt:
             parts.append(f"{resumed} resumption{'' if resumed == 1 else 's'}")
     return ", ".join(parts)
 
@@ -261,4 +258,4 @@ def _lease_name(lease: AttemptView) -> str:
     """Return a name such as "attempt 2" or "resumption 3"."""
     if lease.resumption:
         return f"resumption {lease.resumption}"
-    return f"attempt {attempt_number(lease)}"
+    return f"attempt {lease.attempt}"

@@ -78,7 +78,7 @@ async def _fetch(
     view = await client.execution(execution_id)
     if argument or payload:
         stored = await client._load_payload(await payload_of(client, view, show_sensitive))
-        # A node cannot mask a payload that is in the object store, and an older one masks none.
+        # A node cannot mask a payload that is in the object store.
         stored = stored if show_sensitive else masked_payload(stored)
         if payload:
             return stored

@@ -16,9 +16,8 @@ Tags alone cannot keep a draining version's claim from jobs that require none. S
 is filed under a task name of its own, and such a claim names only those and leftovers. Leftovers
 are counted by a scan on request, because an index by argument names would cost every job.
 
-A job's app travels in a header of its payload, which older nodes, relays and workers accept. The
-node moves it to the job's shared options, so it takes no memory per job and changes no idempotency
-fingerprint.
+A job's app travels in a header of its payload. The node moves it to the job's shared options, so it
+takes no memory per job and changes no idempotency fingerprint.
 """
 
 from __future__ import annotations

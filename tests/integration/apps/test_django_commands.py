@@ -1,4 +1,4 @@
-"""`timeball worker`, `schedule declare` and `manage.py timeball_worker` in a Django project."""
+"""`timeball worker`, `deploy apply` and `manage.py timeball_worker` in a Django project."""
 
 import json
 import os
@@ -76,7 +76,7 @@ def test_worker_command_sets_up_the_django_project_and_uses_its_cluster(
     project, start, shared_cluster
 ):
     declare = start(
-        *timeball("schedule", "declare", "shop.tasks", "--json"), key=WORKER, TIMEBALL_URLS=""
+        *timeball("deploy", "apply", "shop.tasks", "--json"), key=WORKER, TIMEBALL_URLS=""
     )
     assert declare.wait() == 0
     [daily] = json.loads(declare.log.read_text())

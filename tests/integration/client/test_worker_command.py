@@ -272,7 +272,7 @@ async def test_a_bad_schedule_is_reported_once_and_pruning_has_a_dry_run(project
         (head, "--prune", "removed", 0),
     ):
         project.write(text)
-        command = await project.run(f"schedule declare tasks {flags}")
+        command = await project.run(f"deploy apply tasks {flags}")
         assert await command.exit_code() == 0, command.output
         assert re.search(rf"\.good +{status}", command.output)
         assert flags or re.search(r"^tasks: \d+ \w+", command.output, re.MULTILINE)

@@ -1,4 +1,4 @@
-"""`timeball deploy` and `schedule declare`, against a node in virtual time."""
+"""`timeball deploy`, against a node in virtual time."""
 
 import sys
 from datetime import timedelta
@@ -9,8 +9,6 @@ import pytest
 from support.commands_on_files import timeball
 from timeball.client import App, Every, RateLimit
 from timeball.client.messages import Success
-
-APPLY = pytest.mark.parametrize("command", ["deploy apply", "schedule declare"])
 
 
 def run(words, code=0):
@@ -34,33 +32,29 @@ def checkout(cluster, monkeypatch):
     return checkout
 
 
-@APPLY
-def test_deploy_keeps_cancellations_and_edits_unless_they_are_reset(
-    cluster, checkout, jobs, command
-):
+def test_deploy_keeps_cancellations_and_edits_unless_they_are_reset(cluster, checkout, jobs):
     checkout(schedules=("cancelled", "edited"))
-    run(f"{command} shop")
+    run("deploy apply shop")
     cluster.client().cancel(jobs()["default.cancelled"].job_id)
     cluster.client().update_job(jobs()["default.edited"].job_id, priority=1)
-    run(f"{command} shop --prune")
+    run("deploy apply shop --prune")
     assert {name: job.priority for name, job in jobs().items()} == {"default.edited": 1}
-    assert "no schedule 'cancelled'" in run(f"{command} shop --reset cancelled", code=2)
-    run(f"{command} shop --reset default.cancelled")
+    assert "no schedule 'cancelled'" in run("deploy apply shop --reset cancelled", code=2)
+    run("deploy apply shop --reset default.cancelled")
     assert [job.priority for job in jobs().values()] == [5, 1]
-    run(f"{command} shop --reset default.edited")
+    run("deploy apply shop --reset default.edited")
     assert [job.priority for job in jobs().values()] == [5, 5]
 
 
-@APPLY
-def test_deploy_does_not_restart_a_finished_schedule(cluster, checkout, jobs, command):
+def test_deploy_does_not_restart_a_finished_schedule(cluster, checkout, jobs):
     checkout(max_runs=1)
-    run(f"{command} shop")
+    run("deploy apply shop")
     cluster.advance(timedelta(seconds=1))
     (lease,) = cluster.client().claim(worker="w").executions
     cluster.client().complete([Success(lease.execution_id, lease.token)])
     cluster.advance(timedelta(seconds=1))
     assert not jobs()
-    assert "default.report ended" in run(f"{command} shop")
+    assert "default.report ended" in run("deploy apply shop")
     assert not jobs()
 
 

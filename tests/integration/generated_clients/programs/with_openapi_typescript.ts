@@ -7,8 +7,7 @@ export const delay: Schemas["NewJob"]["schedule"] = { type: "after", delay_ms: 2
 // @ts-expect-error: a schedule has its own fields
 export const mixed: Schemas["NewJob"]["schedule"] = { type: "after", expression: "@daily" };
 
-// A schema's former name still has its type.
-export function unite(union: Schemas["Union"]): Schemas["NewJob"]["schedule"] {
+export function unite(union: Schemas["ScheduleUnion"]): Schemas["NewJob"]["schedule"] {
   return union;
 }
 

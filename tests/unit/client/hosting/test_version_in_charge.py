@@ -3,7 +3,6 @@
 import asyncio
 from datetime import timedelta
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -13,7 +12,6 @@ from timeball.client import App, Conflict, Every, PermissionDenied, Worker, mess
 from timeball.client.cli.declarations import Deploy, changes_of
 from timeball.client.tasks import periodic, queues
 from timeball.client.testing import VirtualCluster
-from timeball.client.worker import declarer
 from timeball.client.worker.hosting.discovery import discover
 from timeball.cluster.api.writes.declarations import handover
 from timeball.cluster.services.node import HOLD_S
@@ -204,15 +202,6 @@ async def test_rollback_leaves_what_another_app_has_taken_over(api):
     await apply(api, other)
     await api.resume_version("shop@1")
     assert (await api.limit("api")).max_concurrency == 7
-
-
-async def test_draining_worker_of_an_earlier_release_does_not_undo_a_change(api, monkeypatch):
-    for module in (declarer, periodic, queues):
-        monkeypatch.setattr(module, "declaring_versions", lambda *_: msgspec.UNSET)
-    await run_workers(api, release("1", 1), release("2", 2))
-    await api.drain_version("shop@1")
-    await run_workers(api, release("1", 1), seconds=HOLD_S + 20)
-    await expect(api, 2)
 
 
 @virtual

@@ -85,8 +85,7 @@ def test_openapi_references_resolve_and_every_component_is_used() -> None:
         for name in members
         if kind != "securitySchemes"  # referred to by name
     }
-    # A former name is there only for programs that use generated types.
-    assert references(found) == components - {"#/components/schemas/Union"}
+    assert references(found) == components
 
 
 def test_openapi_operations_have_unique_ids_and_declare_their_path_parameters() -> None:

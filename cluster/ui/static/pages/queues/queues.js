@@ -140,7 +140,7 @@ export function QueuePage({ id }) {
 function queueDetails(queue) {
   const { waiting, suspended, due, running, dead } = tallies(queue);
   return html`
-    ${(queue.wait_reasons ?? [queue.wait_reason]).map((one) => one && reasonNotice(one))}
+    ${queue.wait_reasons?.map(reasonNotice)}
     <div class="card body">
       ${facts([
         ["Waiting", waiting],
