@@ -84,13 +84,20 @@ groups:
         annotations:
           summary: "The archive of node {{ $labels.instance }} is degraded or has a gap."
           description: "Jobs still run, but its history is incomplete. timeball cluster gives the cause."
+      - alert: TimeballArchiveFilling
+        expr: timeball_archive_kept_ratio >= 0.6
+        labels:
+          severity: warning
+        annotations:
+          summary: "Dead letters and promised history fill most of the archive of node {{ $labels.instance }}."
+          description: "New jobs are refused from 80 %. Replay or purge dead letters, limit the largest queue, or raise archive.max_bytes."
       - alert: TimeballDeadLettersDropped
         expr: increase(timeball_archive_dead_letters_dropped_total{cause!="age"}[15m]) > 0
         labels:
           severity: warning
         annotations:
           summary: "The archive of node {{ $labels.instance }} deleted dead letters for space in the last 15 minutes."
-          description: "Replay or purge dead letters, and raise archive.max_bytes or free disk space."
+          description: "Replay or purge dead letters, or raise their queue's --archive-max-size."
       - alert: TimeballBackupOld
         expr: time() - max by (job) (timeball_last_backup_timestamp_seconds > 0) > 26 * 3600
         for: 10m

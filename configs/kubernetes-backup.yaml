@@ -36,10 +36,10 @@ spec:
                 - {name: TIMEBALL_URLS, value: "https://timeball:7001"}
                 - {name: TIMEBALL_CA_FILE, value: /etc/timeball/ca.pem}
                 - {name: TIMEBALL_API_KEY_FILE, value: /etc/timeball/backup.key}
-              # BACKUP_TO, and the bucket's credentials.
+              # BACKUP_TO, the bucket's credentials, and TIMEBALL_STORE if you have one.
               envFrom:
                 - secretRef: {name: timeball-backup-env}
-              # The backup is streamed, so its size does not matter.
+              # The backup is streamed, and only one large value is in memory at a time.
               resources:
                 requests: {cpu: 100m, memory: 256Mi}
                 limits: {memory: 512Mi}

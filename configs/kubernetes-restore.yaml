@@ -32,7 +32,7 @@ spec:
               timeball restore "$BACKUP_URL" --generation "$GENERATION"
           env:
             - {name: TIMEBALL_NODE, value: POD-NAME}
-          # BACKUP_URL, GENERATION, and the bucket's credentials.
+          # BACKUP_URL, GENERATION, the bucket's credentials, and TIMEBALL_STORE if you have one.
           envFrom:
             - secretRef: {name: timeball-restore}
           # As for a node, because the restore loads all jobs.

@@ -250,7 +250,10 @@ class ArchiveService(Archive):
         self.fullness_pct = 100 * summary.kept_bytes // self._policy.max_bytes
         if summary.disk_low != self._disk_low:
             self._disk_low = summary.disk_low
-            _log.warning("%s", _DISK_LOW if summary.disk_low else "the archive has room again")
+            if summary.disk_low:
+                _log.warning("%s", _DISK_LOW)
+            else:
+                _log.info("the archive has room again")
         if summary.damaged_copy != self._damaged_copy:
             if summary.damaged_copy:
                 _log.warning("%s", _describe_copy(summary))

@@ -48,9 +48,9 @@ class LimitsSection(ConfigSection, frozen=True):
     keep_finished_bytes: Annotated[int, Meta(ge=0, le=10**12)] = 268_435_456
     """Total size of the payloads, results and errors of finished executions to keep."""
     keep_dead: Annotated[int, Meta(ge=0, le=100_000_000)] = 10_000
-    """Number of dead letters to keep in memory."""
+    """Number of dead letters to keep in memory while the archive takes the others."""
     keep_dead_bytes: Annotated[int, Meta(ge=0, le=10**12)] = 268_435_456
-    """Total size of the dead letters to keep."""
+    """The same limit for their total size."""
     compact_every_ms: Annotated[int, Meta(ge=60_000, le=366 * 86_400_000)] = 12 * 3_600_000
     """How often the nodes remove deleted data from their disks, as `timeball cluster compact`
     does."""
@@ -160,9 +160,11 @@ class Archive(ConfigSection, frozen=True):
     """`false` turns the archive off and leaves its files. The node then knows only what `[limits]`
     keeps in memory."""
     keep_ms: Annotated[int, Meta(ge=1_000, le=3_660 * 86_400_000)] = 7 * 86_400_000
-    """How long to keep a finished execution, unless its queue sets `archive_keep_ms`."""
+    """How long to keep a finished execution, unless it is a dead letter or its queue sets
+    `archive_keep_ms`."""
     max_bytes: Annotated[int, Meta(ge=1_048_576, le=10**13)] = 4 * 1024**3
-    """Size of the archive. Beyond it, the oldest successes are deleted first."""
+    """Size of the archive. At this size it [deletes old history, or refuses new
+    jobs](docs/reference/archive.md#retention)."""
     keep_runs: Annotated[int, Meta(ge=0, le=1_000)] = 30
     """Number of latest runs of each recurring job that outlive `keep_ms` and a flood of other
     jobs."""

@@ -338,6 +338,11 @@ def archive_metrics(archive: ArchiveService) -> Iterator[Metric]:
     yield gauge("archive_degraded", "1 while the archive is slow, full or failing.", degraded)
     yield gauge("archive_gaps", "Gaps in the archive that are yet to be filled from a peer.", gaps)
     yield gauge("archive_bytes", "Size of the archive's file.", status.bytes)
+    yield gauge(
+        "archive_kept_ratio",
+        "Part of archive.max_bytes that may not be deleted. From 0.8, a leader refuses new jobs.",
+        archive.fullness_pct / 100,
+    )
     yield gauge("archive_executions", "Executions in the archive.", status.executions)
     yield gauge("archive_buffered_bytes", "Records that wait in memory to be archived.", feed.bytes)
     yield gauge(
@@ -352,7 +357,7 @@ def archive_metrics(archive: ArchiveService) -> Iterator[Metric]:
     )
     yield counter(
         "archive_dead_letters_dropped",
-        "Dead letters that the archive deleted for their age, its size or disk space, by cause.",
+        "Dead letters that the archive deleted for their queue's age or size limit, by cause.",
         storage.dropped,
         "cause",
     )

@@ -104,7 +104,8 @@ CASES = [
     at_node("TimeballSnapshotsFailing", "timeball_raft_snapshot_failures_total", 5, 0),
     at_node("TimeballArchiveDegraded", "timeball_archive_degraded", 1, 10),
     at_node("TimeballArchiveDegraded", "timeball_archive_gaps", 1, 10),
-    at_node("TimeballDeadLettersDropped", DROPPED, 1, 0, 'cause="disk"'),
+    at_node("TimeballArchiveFilling", "timeball_archive_kept_ratio", 0.6, 0),
+    at_node("TimeballDeadLettersDropped", DROPPED, 1, 0, 'cause="size"'),
     Case(
         everywhere(LAST_BACKUP, 270) | {on("c", LAST_BACKUP): 1}, 26 * 60 + 10, "TimeballBackupOld"
     ),

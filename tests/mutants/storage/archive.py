@@ -169,6 +169,22 @@ RULES = (
         ["test_dead_letters_stay_although_an_earlier_release_has_planned_their_expiry"],
     ),
     Mutant(
+        "budget-drops-the-only-dead-letters",
+        "Without an archive, the memory budget removes no dead letter.",
+        "cluster/state/apply/retention.py::keeps_all_dead",
+        "store.settings.keep_dead == MAX_SETTING",
+        "False",
+        ["test_without_an_archive_memory_keeps_dead_letters_until_it_refuses_jobs"],
+    ),
+    Mutant(
+        "failing-archive-loses-dead-letters",
+        "Dead letters stay in memory while the leader's archive fails.",
+        "cluster/server/group.py::RaftGroup._archives_dead_letters",
+        "self.archive.status().has_all_dead_letters",
+        "True",
+        ["test_dead_letters_stay_in_memory_while_the_archive_fails"],
+    ),
+    Mutant(
         "evicted-record-is-not-found",
         "A node that has evicted records does not deny that one exists.",
         "cluster/history/lookups.py::not_found",

@@ -244,6 +244,8 @@ class History:
         )
 
     def _has_expired(self, record: Record) -> bool:
+        if record.view is not None and record.view.state == "dead":
+            return False  # only a queue's own limit ends a dead letter, and no run sets one
         return record.finished_ms + self._limits.archive_keep_ms <= self._latest_ms()
 
     def may_be_gone(self, execution_id: str, *, admitted: bool = True) -> bool:
