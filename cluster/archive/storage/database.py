@@ -191,6 +191,7 @@ def create_file(directory: Path) -> None:
     """Create the archive. It gets its name only with its tables, so no crash leaves it empty."""
     delete_files(directory)  # the log of a deleted file must not be applied to this one
     delete_files(directory, _NEW_NAME)
+    (directory / _NEW_NAME).touch(0o600)  # SQLite gives its other files the mode of this one
     with closing(_connect(str(directory / _NEW_NAME))) as db:
         for pragma in ("journal_mode = OFF", *_WRITER_PRAGMAS):
             db.execute(f"PRAGMA {pragma}")

@@ -136,6 +136,7 @@ class ArchiveDisk:
     def _keep_reserve(self) -> None:
         if self._directory is not None and self._size_of("reserve") < self._reserve_bytes:
             with contextlib.suppress(OSError):  # it is tried again with the next write
+                (self._directory / "reserve").touch(0o600)
                 # Random, so that a file system cannot compress it.
                 (self._directory / "reserve").write_bytes(os.urandom(self._reserve_bytes))
 

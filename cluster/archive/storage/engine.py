@@ -152,6 +152,7 @@ class StorageEngine:
     def _prepare_files(self, directory: Path, command: commands.Open) -> None:
         """Lock the directory, and leave a file in it that SQLite may open."""
         directory.mkdir(users.SUBDIRECTORY_MODE, exist_ok=True)
+        (directory / "lock").touch(0o600)
         # The process of a node that was killed may still be finishing a write.
         lock = self._resources.enter_context((directory / "lock").open("a"))
         locks.lock(lock.fileno())
