@@ -48,7 +48,7 @@ def validate_schedule(schedule: Schedule) -> list[str]:
     try:
         request = msgspec.convert(document, SchedulePreview)
     except msgspec.ValidationError as error:
-        raise InvalidRequest.at(*explain(error, SchedulePreview, document)) from None
+        raise InvalidRequest.at(*explain(error)) from None
     schedule = request.schedule
     parts: dict[str, object] = {"schedule": schedule}
     if isinstance(schedule, Interval):

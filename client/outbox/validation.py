@@ -77,7 +77,7 @@ def _decode(body: bytes, kind: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(body, type=kind)
     except msgspec.ValidationError as error:
-        raise InvalidRequest.at(*explain(error, kind, msgspec.msgpack.decode(body))) from None
+        raise InvalidRequest.at(*explain(error)) from None
 
 
 def check_size(payload: Any, field: str) -> None:

@@ -47,7 +47,9 @@ from timeball.client.values.value_types import ANY, ValueType, item_type
 
 _START_OPTIONS = frozenset({"countdown", "delay", "eta", "run_at"})
 _OPTIONS_GO = " (job options go in with_options)"
-_GOT_VALUE = re.compile(r""", got (?:['"].*|-?[\d.e+-]+)$""", re.DOTALL)
+_GOT_VALUE = re.compile(
+    r"""(, got|Invalid value|Invalid enum value) (?:['"].*|-?[\d.e+-]+)$""", re.DOTALL
+)
 
 
 class InvalidArguments(Exception):
@@ -354,7 +356,7 @@ class Parameters:
         detail = error.detail
         if self.sensitive:
             if re.split(r"[.\[]", field)[0] in self.sensitive:
-                detail = _GOT_VALUE.sub(f", got {MASK}", detail)
+                detail = _GOT_VALUE.sub(rf"\1 {MASK}", detail)
             masker = Masker(self.sensitive, args)
             field = masker.mask(field, short=False)
             detail = masker.mask(detail)
@@ -381,7 +383,7 @@ class Parameters:
         try:
             decoded = convert(named, struct)
         except msgspec.ValidationError as error:
-            field, detail = explain(error, struct, named)
+            field, detail = explain(error)
             raise Altered(detail, (field,)) from None
         if self._needs_only_msgspec:
             return {name: getattr(decoded, name) for name in args}

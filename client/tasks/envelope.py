@@ -29,7 +29,7 @@ def envelope_of(payload: object) -> Envelope:
     try:
         return msgspec.convert(payload, Envelope)
     except msgspec.ValidationError as error:
-        field, detail = explain(error, Envelope, payload)
+        field, detail = explain(error)
         raise InvalidArguments(
             f"the payload is not a task call ({field or 'payload'}: {detail}); create the job with "
             'task.submit, or with the payload {"task": name, "args": {...}}'

@@ -76,10 +76,7 @@ def _stamp(path: Path) -> tuple[int, int, int] | None:
 def _load(path: Path) -> ssl.SSLContext:
     with path.open("rb") as file:
         data = file.read(MAX_CA_BYTES)
-    try:
-        text = decode_text(data)
-    except ValueError:
-        text = data.decode("latin-1")  # only comments can be in another encoding
+    text = decode_text(data, "replace")  # only comments can be in another encoding
     # `ssl` accepts only ASCII text, so the comments and marks that editors add are left out.
     certificates = _CERTIFICATE.findall(text)
     if not certificates:

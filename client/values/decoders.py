@@ -198,7 +198,7 @@ def _convert(kind: Any, plain: Any) -> Any:
     try:
         return convert(plain, kind)
     except msgspec.ValidationError as error:
-        raise ValueError(": ".join(filter(None, explain(error, kind, plain)))) from None
+        raise ValueError(": ".join(filter(None, explain(error)))) from None
 
 
 def _at(place: object, decode: Decoder, plain: Any) -> Any:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import tomllib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -12,7 +11,7 @@ from typing import Any
 import msgspec
 from msgspec import inspect
 
-from timeball.client.messages.validation import decode_text, explain
+from timeball.client.messages.validation import UNKNOWN_FIELD, decode_text, explain, suggestion
 from timeball.cluster.config.address import Address, parse_address, parse_listen_address
 from timeball.cluster.config.environment import REFERENCE, Expander
 from timeball.cluster.config.schema import ConfigError, ConfigFile, NodeTable
@@ -45,7 +44,7 @@ def parse_toml(text: str, path: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(text.removeprefix("\ufeff"))  # tomllib refuses a byte order mark
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(path, "", _explain_syntax(text, error)) from error
+        raise ConfigError(path, "", f"is not valid TOML: {error}") from error
 
 
 def settings_of(document: dict[str, Any], path: Path) -> Settings:
@@ -108,7 +107,7 @@ def _convert(document: dict[str, Any], path: Path) -> ConfigFile:
     try:
         return msgspec.convert(document, ConfigFile)
     except msgspec.ValidationError as error:
-        raise ConfigError(path, *_explain_type(document, error)) from error
+        raise ConfigError(path, *_explain_type(error)) from error
 
 
 def _build(file: ConfigFile, path: Path) -> Settings:
@@ -171,43 +170,19 @@ def _read_secret(file: ConfigFile, path: Path) -> bytes:
     return secret
 
 
-def _explain_syntax(text: str, error: tomllib.TOMLDecodeError) -> str:
-    """Return the position of a TOML error and its likely remedy, without quoting any secret."""
-    place = re.search(r"at line (\d+), column (\d+)", str(error))
-    if place is None:
-        return "is not valid TOML: it ends inside a value; close every quote and bracket"
-    line = text.split("\n")[int(place[1]) - 1]
-    column = int(place[2])
-    found = line[column - 1 : column]  # empty at the end of the line
-    if re.search("twice|overwrite|redefine|mutate|Duplicate", str(error)):
-        remedy = "this key or table is defined twice"
-    elif not found.isascii():
-        remedy = "replace typographic quotes and spaces by plain ones"
-    elif found == "$":
-        remedy = 'put a variable in quotes, even for a number: "${NAME}"'
-    elif "\\" in line:
-        remedy = "write a value with backslashes in single quotes"
-    elif re.search("[Vv]alue|after a statement", str(error)):
-        remedy = "put text in quotes, and write numbers without units"
-    else:
-        remedy = 'expected key = "value", a [table] or a # comment, with quotes and brackets closed'
-    return f"is not valid TOML at line {place[1]}, column {place[2]}: {remedy}"
-
-
-def _explain_type(document: dict[str, Any], error: msgspec.ValidationError) -> tuple[str, str]:
-    """Return the invalid key and its allowed values, in TOML's terms."""
-    # `explain` quotes the invalid value, and the message may end up in a log.
-    shown = {key: value for key, value in document.items() if key != "secret"}
-    key, detail = explain(error, ConfigFile, shown)
-    if detail.startswith("unknown field"):
-        name = key.rpartition(".")[2]
-        for place, table in _tables():
-            if any(field.encode_name == name for field in table.fields):
-                return key, f"unknown key here; it belongs {place}"
-    detail = re.sub(r"\A(unknown|required) field", r"\1 key", detail)
-    # Only `FilePath` has a pattern that is explained in these words.
-    detail = detail.replace("a string in the required format", "a path")
-    return key, detail.replace(" or null", "").replace("an object", "a table")
+def _explain_type(error: msgspec.ValidationError) -> tuple[str, str]:
+    """Return the invalid key and what is wrong with it."""
+    key, detail = explain(error)
+    if detail != UNKNOWN_FIELD:
+        return key, detail
+    name = key.rpartition(".")[2]
+    places: dict[str, str] = {}
+    for place, table in _tables():
+        for field in table.fields:
+            places.setdefault(field.encode_name, place)
+    if name in places:
+        return key, f"unknown key here; it belongs {places[name]}"
+    return key, f"unknown key{suggestion(name, places)}"
 
 
 def _tables() -> Iterator[tuple[str, inspect.StructType]]:

@@ -160,7 +160,7 @@ def test_supported_task_signatures_work_end_to_end():
         (dict[str, Any], {"a": [Box(1)]}, r"value\.a\[0\]: this Box would arrive as dict"),
         (Box, LabelledBox(1, "x"), "value: this LabelledBox would arrive as Box"),
         (bytes, "YWJj", "value: this str would arrive as bytes"),
-        (str, b"abc", "value: expected a string, got bytes"),
+        (str, b"abc", "value: Expected `str`, got `bytes`"),
         (Any, {1: 2}, "value: the keys would not arrive"),
         (Row, {"id": 1, "extra": 2}, "value: the keys would not arrive"),
         (float, float("nan"), "value: nan cannot be stored"),

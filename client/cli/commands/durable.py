@@ -17,7 +17,6 @@ import msgspec
 
 from timeball.client.cli.options import duration_option, flag, option, repeatable
 from timeball.client.cli.options.documents import read_assignment, read_json
-from timeball.client.cli.options.repeats import by_name
 from timeball.client.cli.options.retry import apply_retry_options, retry_options
 from timeball.client.cli.options.types import DURATION
 from timeball.client.durable.methods import script_channel as channel
@@ -145,7 +144,7 @@ def call(
     if task:
         data = {
             "task": task,
-            "args": by_name("--arg", (read_assignment(one, "--arg") for one in arguments)),
+            "args": dict(read_assignment(one, "--arg") for one in arguments),
         }
     else:
         data = read_json("null" if payload is None else payload, "--payload")

@@ -16,12 +16,31 @@ from timeball.client.cli.options.types import DURATION
 Decorator = Callable[[Callable[..., None]], Callable[..., None]]
 
 
+class _Filter(click.Option):
+    """Refuses a second value. Click keeps only the last, but `--key a --key b` means both."""
+
+    def add_to_parser(self, parser: Any, ctx: click.Context) -> None:  # noqa: ARG002
+        parser.add_option(obj=self, opts=self.opts, dest=self.name, action="append")
+
+    def handle_parse_result(
+        self, ctx: click.Context, opts: Mapping[str, Any], args: list[str]
+    ) -> Any:
+        given = opts.get(self.name)
+        if isinstance(given, list):
+            if len(set(given)) > 1 and not ctx.resilient_parsing:
+                raise click.BadParameter(
+                    "it takes one value; run the command once for each", ctx, self
+                )
+            opts = {**opts, self.name: given[0]}
+        return super().handle_parse_result(ctx, opts, args)
+
+
 def option(usage: str, text: str, kind: Any = None, *, to: str = "", **settings: Any) -> Decorator:
     """Declare an option. The help shows its default, unless that is empty.
 
     Args:
         usage: Its names and metavar as the help shows them: "--queue, -q" or "--raft HOST:PORT".
-        text: Its help.
+        text: Its help. That of a filter begins with "Only".
         kind: A click type, or a `Literal` of the choices. Default: any text.
         to: The command's parameter, if that is not named like the option.
         settings: Further arguments of `click.option`.
@@ -30,6 +49,8 @@ def option(usage: str, text: str, kind: Any = None, *, to: str = "", **settings:
     if choices := get_args(kind):
         kind = click.Choice(choices)
     settings.setdefault("show_default", bool(settings.get("default")) or None)
+    if text.startswith("Only ") and settings.keys().isdisjoint(("is_flag", "multiple")):
+        settings["cls"] = _Filter
     declarations = filter(None, [*names.split(","), to])
     return click.option(*declarations, type=kind, metavar=metavar or None, help=text, **settings)
 

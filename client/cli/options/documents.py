@@ -12,7 +12,7 @@ import click
 import msgspec
 
 from timeball.client.messages import MAX_BODY_BYTES
-from timeball.client.messages.validation import decode_text, explain, explain_json
+from timeball.client.messages.validation import decode_text, explain
 
 T = TypeVar("T")
 
@@ -51,7 +51,7 @@ def read_json(given: str, option: str, kind: Any = Any, *, unique_keys: bool = F
     try:
         document = msgspec.json.decode(data)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        raise click.BadParameter(source + explain_json(data), param_hint=option) from error
+        raise click.BadParameter(f"{source}{error}", param_hint=option) from error
     if unique_keys and (repeated := _repeated_keys(text)):
         raise click.BadParameter(f"{source}the key {repeated[0]!r} occurs twice", param_hint=option)
     return convert(document, kind, option, source=source)
@@ -62,7 +62,7 @@ def convert(document: Any, kind: type[T], option: str, *, source: str = "", path
     try:
         return msgspec.convert(document, kind)
     except msgspec.ValidationError as error:
-        field, detail = explain(error, kind, document)
+        field, detail = explain(error)
         if field := ".".join(filter(None, (path, field))):
             detail = f"{field}: {detail}"
         raise click.BadParameter(source + detail, param_hint=option) from error

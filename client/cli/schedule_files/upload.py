@@ -39,7 +39,7 @@ class FileJob(NamedTuple):
     name: str
     job: JobPut
     locate: Callable[[str], str]
-    """Returns the place of an API field ("" for the whole job) as `FILE:LINE: WHAT`."""
+    """Returns the place of an API field ("" for the whole job) as `FILE: WHAT`, or with a line."""
     task_options: Mapping[str, tuple[str, ...] | None] = {}
     """See `NamedJob.task_options`. None stands for `task_options = false`."""
 
@@ -55,7 +55,7 @@ class FileJob(NamedTuple):
 
 
 class InvalidFile(click.ClickException):
-    """A file cannot be applied. Each problem begins with the file and the line."""
+    """A file cannot be applied. Each problem begins with its place."""
 
     def __init__(self, problems: Sequence[str]) -> None:
         # A mistake in `[defaults]` is reported by every schedule, so repeats are removed.

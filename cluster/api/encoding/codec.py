@@ -168,8 +168,8 @@ class BodyDecoder:
             if other != body and not retried:
                 return self.decode(other, form, True)
             if isinstance(error, msgspec.ValidationError):
-                raise validation_error(error, self.kind, body, form) from error
-            raise syntax_error(body, form, str(error)) from error
+                raise validation_error(error, body, form) from error
+            raise syntax_error(form, str(error)) from error
         except RecursionError as error:
             raise InvalidRequest.at("body", f"nested more than {MAX_DEPTH} deep") from error
 

@@ -71,17 +71,21 @@ async def test_worker_warns_of_a_misspelled_declared_queue(caplog, declared, war
 
 @pytest.mark.usefixtures("cluster")
 @pytest.mark.parametrize(
-    ("words", "code", "expected"),
+    "words",
     [
-        ("job list --queue a --queue b", 1, "--queue is given more than once"),
-        ("job cancel --yes --task=a --task b", 0, "--task is given more than once"),
-        ("limits pause tenant --key a --key b", 1, "--key is given more than once"),
-        ("job list --limit 1 --limit 2", 0, "--limit is given more than once"),
-        ("job rerun 1 --arg a=1 --arg a=2", 1, "--arg a is given more than once"),
+        "job list --queue a --queue b",
+        "job cancel --yes --task=a --task b",
+        "limits pause tenant --key a --key b",
     ],
 )
-def test_repeated_option_drops_no_value_silently(words, code, expected):
-    assert expected in run(words, code)
+def test_filter_with_two_values_is_refused(words):
+    assert "it takes one value" in run(words, 2)
+
+
+@pytest.mark.usefixtures("cluster")
+def test_script_may_override_its_default_and_repeat_a_filter():
+    run("job create --queue default --queue mail")
+    assert "mail" in run("job list --limit 1 --limit 2 --queue mail --queue mail")
 
 
 @pytest.mark.usefixtures("cluster")

@@ -61,7 +61,7 @@ def test_buffer_all_survives_an_export(schedule, jobs, option, catch_up):
 def test_months_from_another_day_in_utc_get_a_warning(schedule):
     start = "2035-03-01T00:00:00+01:00"
     file = f"{HEAD}months = 1\nstart = {start}\n"
-    assert "s.toml:4: a: start: months count in UTC" in schedule("apply s.toml", file).stderr
+    assert "s.toml: a: start: months count in UTC" in schedule("apply s.toml", file).stderr
     assert schedule("apply s.toml", file + 'time_zone = "UTC"').stderr == ""
     assert run(f"job create --months 1 --start {start}").count("day 28 and not day 1") == 1
 

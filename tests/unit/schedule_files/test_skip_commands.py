@@ -20,7 +20,7 @@ def test_file_and_command_warn_of_a_skip_that_moves(schedule, caplog):
     schedule("apply s.toml", HEAD + 'every = "7d"')
     schedule("skip report")
     warning = schedule("apply s.toml", HEAD + 'every = "70d"').stderr
-    assert "s.toml:2: report: 'report' keeps its skips" in warning
+    assert "s.toml: report: 'report' keeps its skips" in warning
     assert schedule("apply s.toml").stderr == ""
     for command in ("create --name report --every 7d", "update --name report --every 70d"):
         caplog.clear()

@@ -31,7 +31,7 @@ def _deployed(cluster, monkeypatch):
 @pytest.mark.parametrize("options", ["", "task_options = true", "task_options = false"])
 def test_misspelled_argument_is_applied_with_a_warning(schedule, jobs, options):
     warning = schedule(APPLY, HEAD + f'task = "remind"\nargs = {{ usr = "ann" }}\n{options}').stderr
-    assert "s.toml:5: nightly: args: task 'remind' would refuse this call" in warning
+    assert "s.toml: nightly: args: task 'remind' would refuse this call" in warning
     assert "'usr'" in warning
     assert '"user" is a required' in warning
     assert jobs()["nightly"].payload["args"] == {"usr": "ann"}

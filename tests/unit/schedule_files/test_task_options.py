@@ -75,7 +75,7 @@ def test_steps_take_the_options_of_their_tasks(cluster, deploy, schedule, jobs):
 def test_task_options_that_cannot_be_known_are_reported(deploy, schedule):
     assert "true or false" in schedule(APPLY, FILE + 'task_options = "yes"', code=1).stderr
     refused = schedule(APPLY, FILE + "task_options = true", code=1).stderr
-    assert "s.toml:7: nightly: task_options: task 'report' is not declared" in refused
+    assert "s.toml: nightly: task_options: task 'report' is not declared" in refused
     assert "apply again" in schedule(APPLY, FILE + QUEUE + "task_options = true").stderr
     deploy()
     without_args = HEAD + 'task = "report"\ntask_options = true'

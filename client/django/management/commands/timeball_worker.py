@@ -10,7 +10,6 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from timeball.client.api.connection import resolve
 from timeball.client.cli.commands.run_worker import start_worker, worker
-from timeball.client.cli.options.repeats import last_value
 from timeball.client.runtime.django_project import InstalledApps, worker_backend
 
 if TYPE_CHECKING:
@@ -105,5 +104,5 @@ def _convert(option: click.Option, value: Any, context: click.Context) -> Any:
     if option.multiple and not isinstance(value, list | tuple):
         value = [value]
     elif not option.multiple and isinstance(value, list):
-        value = last_value(option.opts[0], value)
+        value = value[-1]
     return option.type_cast_value(context, value)

@@ -55,10 +55,9 @@ def test_api_key_is_not_sent_to_the_default_addresses(monkeypatch):
         KEY.encode(),
         f"{KEY}\n".encode(),
         f"{KEY}\r\n".encode("utf-8-sig"),
-        f"{KEY} \r\n".encode("utf-16"),
         f"# für die CI\n\n  {KEY}\t\n\n".encode(),
     ],
-    ids=["bare", "newline", "bom-crlf", "utf-16", "comment"],
+    ids=["bare", "newline", "bom-crlf", "comment"],
 )
 def test_key_file_is_read_in_common_encodings_and_line_endings(tmp_path, monkeypatch, saved):
     (file := tmp_path / "admin.key").write_bytes(saved)
@@ -67,7 +66,14 @@ def test_key_file_is_read_in_common_encodings_and_line_endings(tmp_path, monkeyp
     assert resolve(URL).api_key == KEY
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "latin-1"])
+@pytest.mark.parametrize("setting", ["api_key_file", "ca_file"])
+def test_file_in_utf16_is_refused_by_name(tmp_path, setting):
+    (file := tmp_path / "saved").write_text(KEY, "utf-16")
+    with pytest.raises(ValueError, match=r"UTF-16.*save the file as UTF-8"):
+        resolve(URL, **{setting: file}).trust.context()
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "latin-1"])
 def test_ca_file_is_read_in_common_encodings(tmp_path, encoding):
     text = "Aussteller: Müller\n" + CERTIFICATE.read_text().strip()
     (file := tmp_path / "ca.pem").write_bytes(text.replace("\n", " \r\n  ").encode(encoding))

@@ -84,8 +84,8 @@ def test_task_can_be_submitted_with_the_sync_client(kit) -> None:
         (("ann",), {"subject": "hi"}, TypeError, "unexpected keyword argument 'subject'"),
         ((), {"too": "ann"}, TypeError, "'too' is not a parameter"),
         (("ann", 1, 2), {}, TypeError, "too many positional"),
-        ((5,), {}, InvalidRequest, "send.to: expected a string, got 5"),
-        (("ann",), {"copies": True}, InvalidRequest, "send.copies: expected an integer, got a"),
+        ((5,), {}, InvalidRequest, "send.to: Expected `str`, got `int`"),
+        (("ann",), {"copies": True}, InvalidRequest, "send.copies: Expected `int`, got `bool`"),
         (("ann",), {"copies": object()}, InvalidRequest, "send.copies"),
     ],
 )
@@ -131,7 +131,7 @@ def test_worker_dispatches_by_task_name_with_typed_arguments(kit) -> None:
         ({"task": "sent", "args": {}}, "UnknownTask", "has no task 'sent'.*deliver, send"),
         ({"task": "send", "args": {"too": "x"}}, "InvalidArguments", "send.too: unknown field"),
         ({"task": "send"}, "InvalidArguments", "send.to: required field is missing"),
-        ({"task": "send", "args": {"to": 1}}, "InvalidArguments", "send.to: expected a string"),
+        ({"task": "send", "args": {"to": 1}}, "InvalidArguments", "send.to: Expected `str`"),
         (["send"], "InvalidArguments", "not a task call"),
     ],
 )

@@ -54,16 +54,6 @@ def test_invalid_worker_options_give_clear_errors(arguments, message) -> None:
     assert "Traceback" not in result.stderr
 
 
-@pytest.mark.parametrize("text", [b"A: b", b"A: b\n"])
-def test_file_with_a_false_utf16_byte_order_mark_gets_a_clear_error(
-    tmp_path: Path, text: bytes
-) -> None:
-    (tmp_path / "headers").write_bytes(b"\xff\xfe" + text)
-    result = call(*HTTP, "--headers-file", str(tmp_path / "headers"))
-    assert result.exit_code == 2
-    assert "not UTF-16 text; save the file as UTF-8" in " ".join(result.stderr.split())
-
-
 def test_worker_command_exits_when_its_queue_is_not_served(kit) -> None:
     with kit.serving() as peer:
         missing = kit.problem("not-found", 404, detail="queue: 'nightly' is not served here")

@@ -34,7 +34,7 @@ async def with_renamed_field(number: int, to: Renamed): ...
         (order, {"queue": "other"}, "only in queue 'other'"),
         (with_required, {}, "order.note: required field is missing"),
         (without_one, {}, "order.to: unknown field"),
-        (with_other_type, {}, "order.number: expected"),
+        (with_other_type, {}, "order.number: Expected"),
         (with_renamed_field, {}, "its value is lost"),
     ],
 )

@@ -370,7 +370,7 @@ def test_an_array_arrives_writable_and_may_be_sent_as_lists():
         (Money, Coin(1), r": this Coin would arrive as a different Money"),
         (Wallet, Wallet(Unknown()), r": the codec of Wallet must encode it as built-in types"),
         (str, Point(1), r": expected str, got Point"),
-        (int, np.float32(1.5), r": expected an integer"),
+        (int, np.float32(1.5), r": Expected `int`"),
         (np.int8, 300, r": expected a value that fits int8"),
         (
             list[ai.ModelMessage],

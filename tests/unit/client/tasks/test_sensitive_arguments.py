@@ -1,6 +1,7 @@
 """Sensitive arguments: marked in every job, and masked in lists, errors and logs."""
 
 import dataclasses
+from typing import Literal
 
 import msgspec
 import pytest
@@ -140,11 +141,14 @@ async def test_idempotency_key_matches_a_job_from_before_the_mark(client):
     assert again.job_id == first.job_id
 
 
-@pytest.mark.parametrize("value", [41, 4242424242, 1.5])
+@pytest.mark.parametrize("value", [41, 4242424242])
 def test_validation_errors_do_not_quote_the_value(value):
-    with pytest.raises(InvalidRequest, match=r"charge.card: expected a string, got \*\*\*$"):
+    @task(sensitive=["card"])
+    def charge(order: int, card: Literal[1, 2]) -> None: ...
+
+    with pytest.raises(InvalidRequest, match=r"charge.card: Invalid enum value \*\*\*$"):
         charge.envelope(7, value)
-    with pytest.raises(InvalidArguments, match=r"got \*\*\*$"):
+    with pytest.raises(InvalidArguments, match=r"value \*\*\*$"):
         charge.arguments({"order": 7, "card": value})
 
 

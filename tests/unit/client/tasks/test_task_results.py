@@ -150,7 +150,7 @@ def test_duplicate_submit_returns_the_result_of_the_first_job():
 
 
 @pytest.mark.parametrize(
-    ("annotation", "says"), [(int, "expected an integer"), ("Missing", "cannot resolve 'Missing'")]
+    ("annotation", "says"), [(int, "Expected `int`"), ("Missing", "cannot resolve 'Missing'")]
 )
 async def test_a_wrong_return_annotation_fails_only_the_typed_result(annotation, says):
     async def lie():

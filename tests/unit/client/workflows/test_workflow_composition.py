@@ -56,7 +56,7 @@ def cycle():
         (lambda: square.step(1).after(when="failed"), ValueError, "'failure'"),
         (lambda: square.with_options(schedule=Cron("0 3 * * *")).step(1), TypeError, "put_job"),
         (lambda: square.step(), TypeError, "missing a required argument"),
-        (lambda: square.step("2"), InvalidRequest, "square.number: expected an integer"),
+        (lambda: square.step("2"), InvalidRequest, "square.number: Expected `int`"),
         (lambda: square.step(square.step(1)), InvalidRequest, "a step's `output`"),
         (lambda: total.step([1, square.step(1).output]), InvalidRequest, "only outputs"),
         (lambda: square.envelope(square.step(1).output), InvalidRequest, r"give task\.step"),

@@ -140,7 +140,7 @@ async def test_a_large_batch_is_decoded_one_payload_at_a_time(cluster, form, las
     assert peak < 6 * MIB, "decoded together, the strings take 8 MiB"
     assert response.status == (400 if last else 200)
     if last:
-        detail = "jobs[30].priority: expected an integer from 0 to 9, got 99"
+        detail = "jobs[30].priority: Expected `int` <= 9"
         assert CODERS[form].decode(response.body)["detail"] == detail
 
 

@@ -92,14 +92,9 @@ data_dir = "${DATA:-/data/{node}}"
 
 
 @pytest.mark.parametrize("value", ["3s", "-1", "9" * 5000])
-def test_invalid_environment_value_error_names_its_key_range_and_variable(value):
-    with pytest.raises(ConfigError, match=r"drain_ms: .* from 0 to 60,?000.*environment: DRAIN"):
+def test_invalid_environment_value_error_names_its_key_and_variable(value):
+    with pytest.raises(ConfigError, match=r"drain_ms: Expected `int`.*environment: DRAIN"):
         parse_settings(text(tables='[process]\ndrain_ms = "${DRAIN}"'), PATH, {"DRAIN": value})
-
-
-def test_unquoted_environment_reference_gets_an_explanatory_error():
-    with pytest.raises(ConfigError, match="put a variable in quotes"):
-        parse_settings(text(tables="[process]\ndrain_ms = ${DRAIN}"), PATH, {})
 
 
 @pytest.mark.parametrize("environ", [{"HOME": "/home/x"}, {}])

@@ -96,7 +96,7 @@ async def test_chained_step_gets_its_parent_result_in_the_delivery():
         ),
         ({"a": {"after": ["nope"]}}, 400, "steps.a.after", "unknown step 'nope'"),
         ({"a/b": {}}, 400, "steps", "invalid step name 'a/b'"),
-        ({"a": {}, "b": {"priority": 10}}, 400, "steps.b.priority", "0 to 9"),
+        ({"a": {}, "b": {"priority": 10}}, 400, "steps.b.priority", "<= 9"),
         ({"a": {}, "b": {"afterr": []}}, 400, "steps.b.afterr", "unknown field"),
         ({"a": {}, "b": {"after": "a"}}, 400, "steps.b.after", "array"),
         ({"a": {"when": "failure"}}, 400, "steps.a.when", "needs `after`"),

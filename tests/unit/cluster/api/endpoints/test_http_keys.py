@@ -165,8 +165,8 @@ BAD_KEYS = {
 @pytest.mark.parametrize("key", BAD_KEYS.values(), ids=BAD_KEYS)
 async def test_invalid_idempotency_key_in_the_body_is_rejected(api, key) -> None:
     refused = await api.request("POST", "/v1/jobs", b'{"idempotency_key": %s}' % key)
-    # An unpaired surrogate is not valid JSON, so the error cannot name a field.
-    malformed = key.startswith((b'"\\u', b'"a\\u'))
+    # An unpaired surrogate or an invalid byte is not JSON, so the error cannot name a field.
+    malformed = key.startswith((b'"\\u', b'"a\\u')) or not key.isascii()
     assert (refused.status, refused.field) == (400, "body" if malformed else "idempotency_key")
     assert api.proposed == []
 
