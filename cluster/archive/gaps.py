@@ -268,11 +268,7 @@ class GapFiller:
         return True
 
     async def _ask_for_page(self, peer: str, after: CellKey) -> StatisticsPage | None:
-        try:
-            async with asyncio.timeout(_ALIGN_S):
-                page = await self._peers.ask(peer, commands.ExportStatistics(after))
-        except TimeoutError:
-            return None
+        page = await self._peers.ask(peer, commands.ExportStatistics(after), timeout_s=_ALIGN_S)
         return page if isinstance(page, StatisticsPage) else None
 
     async def _align(self, index: int) -> bool:

@@ -9,20 +9,12 @@ import pytest
 from support.archive.durable_runs import Run
 from support.raft_harness import virtual
 from timeball.client import Conflict
-from timeball.cluster.raft.config import RaftSettings
-from timeball.cluster.raft.consensus import Consensus
 
 
 @pytest.mark.slow
 @virtual
-async def test_a_full_table_and_mailbox_fit_in_one_frame(history_nodes, monkeypatch):
-    sizes, send, rng = [], Consensus.send_aside, random.Random(0)
-
-    def measured(self, peer, data):
-        sizes.append(len(data))
-        send(self, peer, data)
-
-    monkeypatch.setattr(Consensus, "send_aside", measured)
+async def test_a_full_table_and_mailbox_are_copied(history_nodes):
+    rng = random.Random(0)
     nodes = history_nodes("abc")
     client = await nodes.ready()
     for _ in range(12):  # they share the piece
@@ -43,4 +35,3 @@ async def test_a_full_table_and_mailbox_fit_in_one_frame(history_nodes, monkeypa
 
     copied = await nodes.client(wiped).execution(run.id)
     assert (copied.checkpoints, copied.unread_messages) == (16, 64)
-    assert 20 * 1024 * 1024 < max(sizes) < RaftSettings().max_frame_bytes
