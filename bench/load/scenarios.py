@@ -107,7 +107,6 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
             + self.executions
             + self.total
             + HEADROOM,
-            "idempotency_keys": self.pending + HEADROOM,
         }
 
     @property

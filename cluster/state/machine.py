@@ -54,7 +54,7 @@ from timeball.cluster.state.apply.durable import (
 from timeball.cluster.state.apply.durable.tables import annotate
 from timeball.cluster.state.apply.durable_operations import checkpoints, children, suspension
 from timeball.cluster.state.apply.durable_operations.send_or_start import send_or_start
-from timeball.cluster.state.apply.retention import trim
+from timeball.cluster.state.apply.retention import frees_needed_room, trim
 from timeball.cluster.state.apply.workflows import agenda, follow_ups, graphs, lifecycle, scheduled
 from timeball.cluster.state.archived import continuations
 from timeball.cluster.state.archived import dead_letters as archived_letters
@@ -505,6 +505,10 @@ class StateMachine(StateReader):
     def next_expiry_ms(self) -> int | None:
         """Return when the next finished record in memory outlives its queue's own retention."""
         return compaction.next_expiry_ms(self._store)
+
+    def frees_needed_room(self, now_ms: int) -> bool:
+        """Return whether memory is scarce, and any entry at `now_ms` would free some."""
+        return frees_needed_room(self._store, now_ms)
 
     def catch_up_budget(self, now_ms: int) -> int:
         """Return how many catch-up runs the cluster's budget allows at `now_ms`."""

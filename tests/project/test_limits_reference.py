@@ -95,7 +95,7 @@ ROWS = {
         bounds.MAX_STORED_STEPS_BYTES,
     ],
     "named limits": [named_limits.MAX_LIMITS],
-    "idempotency keys": [LIMITS.idempotency_keys],
+    "idempotency keys": [LIMITS.idempotency_keys_held],
     "tags that a claim offers": [options.MAX_OFFERED],
     "open claims;": [DispatchSettings().max_waiting_claims],
     "open claims that one follower forwards": [

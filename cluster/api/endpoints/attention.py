@@ -32,13 +32,13 @@ from timeball.cluster.health.diagnosis import (
     Diagnosis,
     of_cluster_pause,
 )
+from timeball.cluster.health.many_keys import describe_many_keys
 from timeball.cluster.health.schedule_health import remedy_if_held_up
 from timeball.cluster.health.unhealthy_schedules import Group
 from timeball.cluster.health.wait_causes import Cause
 from timeball.cluster.health.waiting_runs import filling_memory, filling_queues
 from timeball.cluster.history.children import handled_among
 from timeball.cluster.maintenance.log_time import format_duration
-from timeball.cluster.runtime.advice import advice
 from timeball.cluster.services.named_limits import overridden_settings
 from timeball.cluster.services.queues import settings_of
 from timeball.cluster.services.versions import versions_of
@@ -115,21 +115,11 @@ def _check_pause(call: ApiCall) -> Iterator[Finding]:
 
 
 def _check_keys(call: ApiCall) -> Iterator[Finding]:
-    """Report idempotency keys that were forgotten early, for as long as a key usually lasts."""
-    state = call.services.state
+    """Report idempotency keys long before they fill the memory budget."""
     # The figure covers all queues, so a limited key does not get it.
-    if call.scope is not None or not state.keys.forgotten_ms:
-        return
-    ago_ms = max(call.services.now_ms() - state.keys.forgotten_ms, 0)
-    if ago_ms >= state.settings.idempotency_window_ms:
-        return
-    detail = (
-        f"A repeated enqueue can create its job again. The latest was forgotten"
-        f" {format_duration(ago_ms)} ago. Use shorter windows, or raise `idempotency_keys` under"
-        f" [limits], which is {state.settings.idempotency_keys:,}. If there were fewer keys than"
-        f" that, {advice().more_memory}."
-    )
-    yield Finding("warning", "Idempotency keys are forgotten early", detail, "cluster")
+    if call.scope is None and (cause := describe_many_keys(call.services.state)):
+        detail = f"{cause}. When the budget is full, jobs with a new key are refused."
+        yield Finding("warning", "Idempotency keys take much memory", detail, "cluster")
 
 
 async def _check_jobs(call: ApiCall) -> list[Finding]:

@@ -13,6 +13,7 @@ from collections.abc import Collection
 from typing import Final
 
 from timeball.cluster.state.apply.queues import is_draining
+from timeball.cluster.state.indexes.idempotency_keys import KeyName, key_bytes
 from timeball.cluster.state.model.batches import lost_attempts
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.sizes import Usage
@@ -26,6 +27,7 @@ from timeball.cluster.state.store import Store
 DETAILS_DROPPED: Final = " [details dropped: the cluster is low on memory]"
 _MESSAGE_KEPT: Final = 80
 _MARGIN_PART: Final = 16
+_KEYS_SHARE_PCT: Final = 90
 
 
 def set_budget(store: Store, operation: SetBudget) -> bool:
@@ -152,6 +154,18 @@ def refusal_of_all(
         if more.size and not max_bytes and _exceeds_share(with_keys, free, memory.share_pct):
             return ChangeStatus.OVER_MEMORY_SHARE
     return None
+
+
+def has_room_for_key(store: Store, name: KeyName) -> bool:
+    """Return whether new work may add an idempotency key with a window.
+
+    Keys may stay for weeks, so like a queue they take only a share of what the rest leaves free.
+    Jobs without a key, and those that have started, then go on in the remainder.
+    """
+    if store.level < feature_levels.LASTING_KEYS:
+        return True
+    size = key_bytes(name)
+    return not _exceeds_share(store.keys.size + size, store.memory.free - size, _KEYS_SHARE_PCT)
 
 
 def _exceeds_share(own: int, free: int, share_pct: int) -> bool:

@@ -73,6 +73,7 @@ from timeball.wheel import PRIORITIES
 _CREATED: Final = CreateStatus.CREATED
 _INVALID: Final = Created(CreateStatus.INVALID, 0, 0)
 _KEYS_FULL: Final = Created(CreateStatus.KEYS_FULL, 0, 0)
+_WINDOWS_FULL: Final = Created(CreateStatus.WINDOWS_FULL, 0, 0)
 _Fields: TypeAlias = tuple[
     str,
     bytes,
@@ -235,6 +236,8 @@ def create(
         refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES)
     if refusal is not None:
         return Created(CreateStatus[refusal.name], 0, 0, queue=queue)
+    if key and has_window(new) and not budget.has_room_for_key(store, name_of_key(new)):
+        return _WINDOWS_FULL
     nominal_ms = _nominal_ms(store, first_ms, delay_ms)
     job = _add_job(
         store, fields, settings=settings, nominal_ms=nominal_ms, name=name, size=size, record=record
@@ -272,6 +275,8 @@ def _merge_or_refuse(store: Store, waiting: Execution, new: NewJob, settings: _S
     refused = refusal_of_merge(store, waiting, new, settings.policy)
     if refused is not None:
         return Created(refused, 0, 0, queue=new.queue)
+    if has_window(new) and not budget.has_room_for_key(store, name_of_key(new)):
+        return _WINDOWS_FULL
     _merge(store, waiting, new, settings.policy)
     return Created(CreateStatus.MERGED, waiting.job.id, waiting.nominal_ms)
 
@@ -304,9 +309,21 @@ def name_of_key(new: NewJob) -> KeyName:
     return key_name(new.idempotency_key, new.queue, within_queue=within_queue)
 
 
+def has_window(new: NewJob) -> bool:
+    """Return whether a job has an idempotency key that is held for a window."""
+    return bool(new.idempotency_key) and (new.key_rule is None or not new.key_rule.until_ended)
+
+
 def holder_of_key(store: Store, new: NewJob) -> IdempotencyKey | None:
     """Return the record that holds a job's idempotency key; None if the key is free."""
-    return store.keys.find(name_of_key(new), store.log_time_ms)
+    name = name_of_key(new)
+    holder = store.keys.find(name, store.log_time_ms)
+    if holder is not None or store.level < feature_levels.KEYS_OF_EITHER_SCOPE:
+        return holder
+    # An API key that is limited to queues always gets the scope of its queue, so a repeat may have
+    # the other scope. A fingerprint covers the queue, so this reveals nothing of other queues.
+    other = key_name(new.idempotency_key, new.queue, within_queue=isinstance(name, str))
+    return store.keys.find_repeated(other, new.fingerprint, store.log_time_ms)
 
 
 def status_of_repeat(new: NewJob, fingerprint: int) -> CreateStatus:

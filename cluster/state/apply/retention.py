@@ -6,8 +6,10 @@ removes the same records at the same entry, and no entry stalls.
 While the state takes more than half of its memory budget, each kind of record is also cut down to
 its part of the budget. The parts add up to about that half, so they cannot keep new work out.
 
-A directory gives retention a smaller budget, so that only a backlog makes it large. Idempotency
-keys still go by the whole budget, because a key that is forgotten lets a job run twice.
+A directory gives retention a smaller budget, so that only a backlog makes it large.
+
+What recognises a repeat does not give way, or a job would run twice. An idempotency key lasts for
+its window, and a request id at least while its client may retry. New work is refused instead.
 """
 
 # Compiled with mypyc.
@@ -31,12 +33,19 @@ from timeball.cluster.state.model.records import (
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.timetables import outcome_of, record_outcome
 from timeball.cluster.state.model.workflows import RESET, Workflow, workflow_id_of
-from timeball.cluster.state.schema.bounds import INSTRUCTION_KEPT_MS, MAX_SETTING, TRIM_STEP
+from timeball.cluster.state.schema.bounds import (
+    INSTRUCTION_KEPT_MS,
+    MAX_SETTING,
+    MAX_TIME_MS,
+    RETRIED_MS,
+    TRIM_STEP,
+)
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.feature_levels import (
     ENDED_GO_FIRST,
     FORGOTTEN_KEYS,
     KEPT_DEAD_LETTERS,
+    LASTING_KEYS,
     RESUMED_OVERDUE,
     SEPARATE_DEAD_RUNS,
     WAITING_RUNS,
@@ -70,10 +79,13 @@ def trim(store: Store) -> None:
     settle_finished(store)
     _trim_finished(store, steps)
     _trim_dead(store, steps)
-    _count_forgotten_keys(store, store.keys.trim(now_ms, settings.idempotency_keys, steps))
-    store.requests.trim(now_ms, settings.request_memory_ms, settings.request_memory, steps)
+    max_keys = store.keys.windowed if store.level >= LASTING_KEYS else settings.idempotency_keys
+    _count_forgotten_keys(store, store.keys.trim(now_ms, max_keys, steps))
+    window_ms = settings.request_memory_ms
+    needed_ms = _requests_needed_ms(store, now_ms)
+    store.requests.trim(now_ms, window_ms, settings.request_memory, steps, needed_ms)
     store.claims.trim(now_ms, settings.claim_memory_ms, settings.claim_memory, steps)
-    store.receipts.trim(now_ms, settings.request_memory_ms, settings.request_memory, steps)
+    store.receipts.trim(now_ms, window_ms, settings.request_memory, steps, needed_ms)
     if store.limits.size:
         store.limits.trim(now_ms, MAX_USES * steps)
     if store.audit.size:
@@ -85,10 +97,31 @@ def trim(store: Store) -> None:
         _trim_to_budget(store, steps)
 
 
+def _requests_needed_ms(store: Store, now_ms: int) -> int:
+    """Return the time after which request ids must stay, because their clients may retry."""
+    # Writes such as a cancel are never refused, so only this bounds their receipts.
+    if store.level < LASTING_KEYS or not store.memory.fits(0):
+        return MAX_TIME_MS
+    return now_ms - RETRIED_MS
+
+
+def frees_needed_room(store: Store, now_ms: int) -> bool:
+    """Return whether memory is scarce, and an entry at `now_ms` would free keys or requests."""
+    memory = store.memory
+    is_short = memory.used > memory.pressure_limit
+    if (is_short or memory.are_many_keys(store.keys.size)) and store.keys.has_expired(now_ms):
+        return True
+    needed_ms = _requests_needed_ms(store, now_ms)
+    return is_short and (
+        store.requests.can_shrink(memory.retention_budget // _REQUESTS_PART, needed_ms)
+        or store.receipts.can_shrink(memory.retention_budget // _RECEIPTS_PART, needed_ms)
+    )
+
+
 def _count_forgotten_keys(store: Store, count: int) -> None:
+    """Below `LASTING_KEYS`, keys leave early, and the state records that."""
     store.counters.keys_forgotten += count
     if count and store.level >= FORGOTTEN_KEYS:
-        # Such a key no longer recognises a repeat, so operators are warned.
         store.keys.forgotten_ms = store.log_time_ms
 
 
@@ -125,15 +158,22 @@ def _trim_to_budget(store: Store, steps: int) -> None:
     # Each kind is followed by a new count, so that the next gives up only what is still needed.
     store.claims.shrink(allowed_bytes(store, store.claims.size, _CLAIMS_PART), steps)
     store.count_other_bytes()
-    store.receipts.shrink(allowed_bytes(store, store.receipts.size, _RECEIPTS_PART), steps)
+    needed_ms = _requests_needed_ms(store, store.log_time_ms)
+    store.receipts.shrink(
+        allowed_bytes(store, store.receipts.size, _RECEIPTS_PART), steps, needed_ms
+    )
     store.count_other_bytes()
-    store.requests.shrink(allowed_bytes(store, store.requests.size, _REQUESTS_PART), steps)
+    store.requests.shrink(
+        allowed_bytes(store, store.requests.size, _REQUESTS_PART), steps, needed_ms
+    )
     store.count_other_bytes()
     allowed = allowed_bytes(store, memory.dead, _DEAD_PART)
     for _ in range(min(steps, len(store.dead))):
         if memory.dead <= allowed or keeps_all_dead(store) or _is_about_to_resume(store):
             break
         _remove_oldest_dead(store)
+    if store.level >= LASTING_KEYS:
+        return
     excess = memory.used - memory.pressure_limit
     allowed = max(memory.limit // _KEYS_PART, store.keys.size - excess)
     _count_forgotten_keys(store, store.keys.shrink(allowed, steps))

@@ -18,6 +18,7 @@ from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.model.sizes import string_bytes
+from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.results import Recorded
 
@@ -180,21 +181,31 @@ class DedupCache(Generic[R]):
         self.total += record.weight()
         self.size += record.size()
 
-    def trim(self, now_ms: int, window_ms: int, limit: int, steps: int) -> None:
-        """Evict up to `steps` records that are too old or exceed `limit`."""
+    def trim(
+        self, now_ms: int, window_ms: int, limit: int, steps: int, needed_ms: int = MAX_TIME_MS
+    ) -> None:
+        """Evict up to `steps` records that are too old or exceed `limit`.
+
+        Here and below, only its age evicts a record that is newer than the time `needed_ms`.
+        """
         order = self._order
         for _ in range(min(steps, len(order))):
             oldest = order.oldest
-            if self.total <= limit and oldest.since_ms + window_ms > now_ms:
+            may_stay = self.total <= limit or oldest.since_ms > needed_ms
+            if may_stay and oldest.since_ms + window_ms > now_ms:
                 return
             self._evict()
 
-    def shrink(self, size: int, steps: int) -> None:
+    def shrink(self, size: int, steps: int, needed_ms: int = MAX_TIME_MS) -> None:
         """Evict up to `steps` records while the cache is larger than `size` bytes."""
-        for _ in range(min(steps, len(self._order))):
-            if self.size <= size:
+        for _ in range(steps):
+            if not self.can_shrink(size, needed_ms):
                 return
             self._evict()
+
+    def can_shrink(self, size: int, needed_ms: int) -> bool:
+        """Return whether `shrink` would evict a record."""
+        return self.size > size and self._order.oldest.since_ms <= needed_ms
 
     def _evict(self) -> None:
         oldest = self._order.take()

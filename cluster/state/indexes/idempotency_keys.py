@@ -127,7 +127,7 @@ class IdempotencyKeys:
         self.held = 0
         """How many keys are held until their job ends."""
         self.forgotten_ms = 0
-        """The log time at which a key last left before the end of its window; 0 if none has."""
+        """When a key last left within its window. Snapshots of levels 21 and 22 have that time."""
         self.has_hashes = False
         """Whether `replace_by_hash` may have been used. It only saves lookups."""
 
@@ -146,6 +146,19 @@ class IdempotencyKeys:
         hashed = _hashed(name)
         record = self._shards[hash(hashed) % _SHARDS].get(hashed)
         return record if record is not None and record.holds(now_ms) else None
+
+    def find_repeated(
+        self, name: KeyName, fingerprint: bytes, now_ms: int
+    ) -> IdempotencyKey | None:
+        """Like `find`, but only if the key's request had this fingerprint."""
+        record = self.find(name, now_ms)
+        if (
+            record is None
+            or not fingerprint
+            or record.fingerprint != short_fingerprint(fingerprint)
+        ):
+            return None
+        return record
 
     def of_job(self, job: Job, now_ms: int) -> IdempotencyKey | None:
         """Return a job's key; None if it has none or no longer holds it."""
@@ -175,7 +188,15 @@ class IdempotencyKeys:
             self._orders = dict(sorted([*self._orders.items(), (number, order)]))
         order.append(record)
         self.windowed += 1
-        self.size += _key_bytes(record.name)
+        self.size += key_bytes(record.name)
+
+    def has_expired(self, now_ms: int) -> bool:
+        """Return whether `trim` would remove a key whose window has ended."""
+        return any(len(order) and not order.oldest.holds(now_ms) for order in self._orders.values())
+
+    def usual_window_ms(self) -> int:
+        """Return the window of a key in the largest class; 0 if there is no key."""
+        return max(self._orders.values(), key=len).newest.window_ms if self.windowed else 0
 
     def with_id(self, key_id: int) -> IdempotencyKey | None:
         """Return the key with a window whose `job` is this id."""
@@ -196,9 +217,9 @@ class IdempotencyKeys:
     def replace_by_hash(self, record: IdempotencyKey) -> None:
         """Forget the text of a key with a window. It still recognises a repeat."""
         self._unname(record)
-        self.size -= _key_bytes(record.name)
+        self.size -= key_bytes(record.name)
         record.name = _hashed(record.name)
-        self.size += _key_bytes(record.name)
+        self.size += key_bytes(record.name)
         self._name(record)
         self.has_hashes = True
 
@@ -240,7 +261,7 @@ class IdempotencyKeys:
     def _forget(self, order: Fifo[IdempotencyKey]) -> None:
         record = order.take()
         self.windowed -= 1
-        self.size -= _key_bytes(record.name)
+        self.size -= key_bytes(record.name)
         self._unname(record)
 
     def _unname(self, record: IdempotencyKey) -> None:
@@ -326,7 +347,8 @@ def _hashed(name: KeyName) -> KeyName:
     return text if isinstance(name, str) else (name[0], text)
 
 
-def _key_bytes(name: KeyName) -> int:
+def key_bytes(name: KeyName) -> int:
+    """Return the size of a key with a window."""
     if isinstance(name, str):
         return _KEY_BYTES + string_bytes(name)
     return _KEY_BYTES + string_bytes(name[0]) + string_bytes(name[1])

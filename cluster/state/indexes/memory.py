@@ -23,6 +23,8 @@ from timeball.cluster.state.schema.settings import DEFAULT_BUDGET, Budget
 RETENTION_PCT: Final = 50
 WARNING_PCT: Final = 60
 NEW_WORK_PCT: Final = 80
+KEYS_WARNING_PCT: Final = 30
+"""Idempotency keys are reported from this part on. No worker can drain them, so that is early."""
 RULES_PART: Final = 8
 BULK_PART: Final = 16
 """Notification rules and bulk actions may take the budget divided by these. Retention cannot remove
@@ -88,6 +90,10 @@ class MemoryAccount:
         """Return whether work in progress may grow by this much."""
         # Accepted work may use the part that is closed to new work, so that a full cluster drains.
         return self.used + size <= self.limit
+
+    def are_many_keys(self, size: int) -> bool:
+        """Return whether idempotency keys of this total size are reported."""
+        return size * 100 >= self.limit * KEYS_WARNING_PCT
 
     def count_held(self, usage: dict[str, Usage], one: int) -> None:
         """Add (1) or remove (-1) what a draft or a running workflow holds."""

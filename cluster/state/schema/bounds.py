@@ -98,6 +98,8 @@ ATTEMPTS_KEPT: Final = 25
 # with any load.
 TRIM_STEP: Final = 256
 """Old records of each kind that one entry removes, plus one per record that it touched."""
+RETRIED_MS: Final = 30_000
+"""How long a client repeats a request by default. Its id does not give way meanwhile."""
 
 
 # These four limits were lower at feature level 1, and all nodes must refuse the same operations.

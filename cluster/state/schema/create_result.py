@@ -40,6 +40,8 @@ class CreateStatus(enum.IntEnum):
     """The request id is known with another checksum. This is the operation's only result."""
     MERGED = 14
     """The submit was merged into the job that waits with its debounce key, which is returned."""
+    WINDOWS_FULL = 15
+    """The memory budget has no room for another key with a window; nothing was created."""
 
 
 # `acyclic` keeps these from the garbage collector, which is safe as they refer to no record.

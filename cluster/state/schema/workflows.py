@@ -133,6 +133,7 @@ class StepEnd(msgspec.Struct, frozen=True, array_like=True, gc=False):
 PENDING = "pending"
 QUEUES = "queues"
 KEYS = "keys"
+WINDOWS = "windows"
 DRAFT = "draft"
 SIZE = "size"
 DEPTH = "depth"

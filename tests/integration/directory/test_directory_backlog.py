@@ -83,20 +83,15 @@ def test_budget_holds_a_million_small_jobs_only_in_a_large_container(product, co
     assert jobs > 1_000_000 if fit else jobs < 100_000
 
 
-def test_next_node_reports_an_import_with_too_many_keys(product):
-    def titles(client):
-        return [finding.title for finding in client.findings().findings]
-
+def test_next_node_knows_every_key_of_an_import_whatever_idempotency_keys_says(product):
     product.write("data/jobs/settings.toml", "[limits]\nidempotency_keys = 10")
-    jobs = [NewJob(idempotency_key=f"user-{number}") for number in range(11)]
+    jobs = [NewJob(idempotency_key=f"user-{number}") for number in range(50)]
     with SyncClient(product.url) as client:
-        client.create_many(jobs[:10])
-        assert "Idempotency keys are forgotten early" not in titles(client)
         client.create_many(jobs)
         client.take_snapshot()
     product.wait_until_no_process_is_left()
     with SyncClient(product.url) as client:
-        assert "Idempotency keys are forgotten early" in titles(client)
+        assert {job.status for job in client.create_many(jobs)} == {"duplicate"}
 
 
 def test_killed_import_that_a_task_repeats_creates_each_job_once(product):

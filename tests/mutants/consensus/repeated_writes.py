@@ -14,6 +14,30 @@ IDENTITIES = "cluster/state/indexes/identities.py::Identities"
 
 RULES = (
     Mutant(
+        "keys-leave-for-the-budget",
+        "No idempotency key leaves within its window to make room.",
+        "cluster/state/apply/retention.py::_trim_to_budget",
+        "store.level >= LASTING_KEYS",
+        "False",
+        ["test_keys_fill_the_budget_and_every_repeat_is_still_known"],
+    ),
+    Mutant(
+        "keys-without-bound",
+        "Idempotency keys leave a part of the budget to other work.",
+        "cluster/state/apply/budget.py::has_room_for_key",
+        "store.level < feature_levels.LASTING_KEYS",
+        "True",
+        ["test_keys_fill_the_budget_and_every_repeat_is_still_known"],
+    ),
+    Mutant(
+        "request-id-leaves-during-retries",
+        "A request id does not give way while its client may retry.",
+        "cluster/state/apply/retention.py::_requests_needed_ms",
+        "now_ms - RETRIED_MS",
+        "now_ms",
+        ["test_request_ids_outlast_their_limits_while_a_client_may_retry"],
+    ),
+    Mutant(
         "restore-keeps-the-identity",
         "New executions of two restores have different idempotency keys.",
         f"{MACHINE}::_lead",

@@ -58,7 +58,7 @@ RULES = (
         "cluster/state/apply/retention.py::trim",
         "store.memory.used > store.memory.retention_limit",
         "False",
-        ["test_dead_letters_and_idempotency_keys_are_evicted_for_new_work"],
+        ["test_dead_letters_are_evicted_for_new_work"],
     ),
     Mutant(
         "budget-forgets-an-absent-node",

@@ -1,4 +1,4 @@
-"""A directory's memory is for waiting jobs and their keys, and forgotten keys are reported."""
+"""A directory's memory is for waiting jobs and their keys."""
 
 import asyncio
 
@@ -10,8 +10,7 @@ from timeball import App, NonRetryable
 from timeball.client import NewJob
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.runtime.resources import MIB, MemoryPlan
-from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema.operations import RewindLogTime, SetBudget
+from timeball.cluster.state.schema.operations import SetBudget
 from timeball.cluster.state.schema.settings import Budget
 
 SMALL = 100_000
@@ -33,10 +32,6 @@ async def cluster():
 
 def keyed(count):
     return [NewJob(queue="other", idempotency_key=f"user-{number}") for number in range(count)]
-
-
-async def warns_of_keys(client):
-    return any("keys are forgotten early" in x.title for x in (await client.findings()).findings)
 
 
 @virtual
@@ -73,24 +68,3 @@ async def test_keys_may_exceed_the_budget_of_retention(cluster):
     await client.create_many(keyed(1_000))
     assert group.state.keys.size > SMALL
     assert {job.status for job in await client.create_many(keyed(1_000))} == {"duplicate"}
-    await cluster.advance(days=1, seconds=1)
-    await client.create(queue="other")  # keys that expire are not forgotten early
-    assert not await warns_of_keys(client)
-
-
-async def test_keys_that_leave_for_lack_of_memory_are_reported_for_a_day(cluster):
-    client, group = cluster.client(), cluster._node.group
-    await client.create_many(keyed(100))
-    await group.commit.propose(SetBudget(Budget(50_000, retention_bytes=9_000)))
-    twin = StateMachine()
-    twin.load(group.state.dump())
-    assert twin.keys.forgotten_ms == group.state.log_time_ms
-    assert twin.memory.budget == group.state.memory.budget
-    await group.commit.propose(SetBudget(Budget()))
-    await cluster.advance(hours=23)
-    assert await warns_of_keys(client)
-    await cluster.advance(hours=1, seconds=1)
-    assert not await warns_of_keys(client)
-
-    await group.commit.propose(RewindLogTime(twin.log_time_ms - 1_000))
-    assert group.state.keys.forgotten_ms == twin.log_time_ms - 1_000

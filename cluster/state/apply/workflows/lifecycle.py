@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.apply import budget, notification_counts
+from timeball.cluster.state.apply.budget import has_room_for_key
 from timeball.cluster.state.apply.retention import (
     allowed_bytes,
     has_spare_schedules,
@@ -77,9 +78,11 @@ def create_workflow(store: Store, operation: CreateWorkflow) -> WorkflowResult:
     refusal = refusal_of_graph(store, graph)
     if refusal is not None:
         return refusal
+    name = (_KEY_SPACE + operation.key_scope, key)
+    if key and not has_room_for_key(store, name):
+        return WorkflowResult(ChangeStatus.FULL, 0, workflows.WINDOWS)
     workflow = start_workflow(store, graph, operation.name)
     if key:
-        name = (_KEY_SPACE + operation.key_scope, key)
         # A window of 0 would mean that the key is held until a job ends.
         window_ms = store.settings.idempotency_window_ms or 1
         store.keys.add(
@@ -91,6 +94,9 @@ def create_workflow(store: Store, operation: CreateWorkflow) -> WorkflowResult:
 def find_keyed(store: Store, scope: str, key: str, fingerprint: bytes) -> WorkflowResult | None:
     """Return the result of a create whose idempotency key is held; None if it is free."""
     known = store.keys.find((_KEY_SPACE + scope, key), store.log_time_ms) if key else None
+    if known is None and scope and store.level >= feature_levels.KEYS_OF_EITHER_SCOPE:
+        # The first request may have come before the caller's API key was limited to queues.
+        known = store.keys.find_repeated((_KEY_SPACE, key), fingerprint, store.log_time_ms)
     if known is None:
         return None
     if known.fingerprint != short_fingerprint(fingerprint):

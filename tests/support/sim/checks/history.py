@@ -39,6 +39,7 @@ from timeball.cluster.state.model.records import (
     origin_of,
     payload_of,
 )
+from timeball.cluster.state.schema.feature_levels import LASTING_KEYS
 
 _RECORD_BYTES = 1_000
 """More than retention frees with a record, beyond the sizes that the record gives."""
@@ -213,7 +214,8 @@ class History:
     def _note_ids(self, state: StateMachine) -> None:
         store = state._store
         ids = {one.key for cache in (store.requests, store.receipts) for one in cache}
-        ids.update(("key", one.name) for one in store.keys)
+        if store.level < LASTING_KEYS:
+            ids.update(("key", one.name) for one in store.keys)
         self.repeats_a_forgotten_id |= not ids.isdisjoint(self._forgotten_ids)
         self._forgotten_ids |= self._ids - ids
         self._ids = ids

@@ -257,8 +257,7 @@ class Submitter(Client):
             elif roll < 0.82:
                 await self._create([self._new_job() for _ in range(rng.randint(2, 6))])
             elif roll < 0.87 and self._keyed:
-                kept = 2 if around.limits.max_state_bytes else len(self._keyed)
-                await self._create([rng.choice(self._keyed[-kept:])])
+                await self._create([rng.choice(self._keyed)])
             elif roll < 0.95:
                 await self._cancel(rng.choice(self._jobs))
             elif not around.skewed:

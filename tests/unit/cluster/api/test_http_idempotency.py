@@ -264,9 +264,11 @@ async def test_request_id_reused_for_a_different_admin_write_gets_422(api, other
 
 async def test_request_receipts_are_evicted_by_count_and_by_age(api):
     log = api.log
-    log.settings(request_memory=3, request_memory_ms=1_000)
+    log.settings(request_memory=3, request_memory_ms=31_000)
     for number in range(10):
         await send(api, ("POST", "/v1/queues/q/pause", None, {}), f"r{number}")
+    log.pass_ms(30_000)  # no client retries any more
+    log.apply()
     assert [n for n in range(10) if log.machine.receipt(f"r{n}")] == [7, 8, 9]
     log.pass_ms(1_000)
     log.apply()

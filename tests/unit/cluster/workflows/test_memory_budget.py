@@ -74,15 +74,14 @@ def test_every_job_field_counts_toward_the_memory_budget(driver, fields):
     assert len(fill(driver, payload=b"", **fields)[0]) < 0.72 * BUDGET / 1_500
 
 
-def test_dead_letters_and_idempotency_keys_are_evicted_for_new_work(driver):
-    for number in range(300):
-        created = create(driver, payload=bytes(2_000), idempotency_key=f"{number:0256}")
+def test_dead_letters_are_evicted_for_new_work(driver):
+    for _ in range(300):
+        created = create(driver, payload=bytes(2_000))
         assert created.status is CreateStatus.CREATED
         hold = driver.lease(driver.machine.execution(created.job, created.nominal_ms))
         driver.apply(op.Fail([op.Failure(*hold, "E", non_retryable=True)]))
     assert 0.45 * BUDGET < driver.machine.memory.used <= 0.5 * BUDGET
     assert len(fill(driver)[0]) >= 18
-    assert driver.machine.counters.keys_forgotten
     assert driver.machine.dead
 
 
