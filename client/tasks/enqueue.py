@@ -136,7 +136,7 @@ class EnqueueMethods(Generic[P, R]):
     def enqueue_many(self, calls: Calls, /, *, when_full: WhenFull = "refuse") -> Any:
         """Enqueue one job per call, in batches. See `submit_many` for the arguments and result."""
         task = _without_recurrence(self)
-        return task.submit_many(self._sync_client(), calls, **_unless_default(when_full))
+        return task.submit_many(self._sync_client(), calls, when_full=when_full)
 
     @overload
     async def aenqueue_many(
@@ -153,7 +153,7 @@ class EnqueueMethods(Generic[P, R]):
     async def aenqueue_many(self, calls: Calls, /, *, when_full: WhenFull = "refuse") -> Any:
         """Like `enqueue_many`, for async code."""
         task = _without_recurrence(self)
-        return await task.submit_many(await self._client(), calls, **_unless_default(when_full))
+        return await task.submit_many(await self._client(), calls, when_full=when_full)
 
     @overload
     def send_or_start(
@@ -354,11 +354,6 @@ def _send_or_start(task: Any, client: Any, *, key: str, args: Any, message: _Mes
     create = partial(send_prepared, client, [OutgoingCall(task, job)], through_middleware)
     # After `using`, this also refuses any client that would not join the transaction.
     return task._create_with_handle(client, create)
-
-
-def _unless_default(when_full: WhenFull) -> dict[str, WhenFull]:
-    """Return the keyword only if it is set: a user's wrapper of `submit_many` may lack it."""
-    return {} if when_full == "refuse" else {"when_full": when_full}
 
 
 def _without_recurrence(task: Any) -> Any:

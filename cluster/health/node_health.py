@@ -82,7 +82,7 @@ class HealthMonitor:
         self._announced = Report()
         self._repeat_at_s = self._hand_over_at_s = 0.0
         self._list_copies_at_s = 0.0
-        # Peers take a node without any report for an older release, so it starts with an empty one.
+        # Peers count only a node that has sent a report, so it starts with an empty one.
         replica.announce(msgspec.msgpack.encode(self._announced))
         # A voter may become the leader, and the others must be able to forward requests to it.
         replica.may_promote = lambda member: member in self._promotable
@@ -214,8 +214,7 @@ class HealthMonitor:
         self._probes = {}
         for peer in peers:
             if peer.connected and peer.incarnation and (url := self._url(peer.name)):
-                # A release that sends no report also lacks the path that returns its id.
-                target = ProbeTarget(url, peer.incarnation if peer.report else None)
+                target = ProbeTarget(url, peer.incarnation)
                 is_same = peer.name in old and old[peer.name].target == target
                 self._probes[peer.name] = (
                     old.pop(peer.name) if is_same else AddressProbe(target, ask)

@@ -29,10 +29,10 @@ def instance_text(incarnation: int) -> bytes:
 
 
 class ProbeTarget(NamedTuple):
-    """An address, and the id of the node that should be there; None if its release cannot tell."""
+    """An address, and the id of the node that should be there."""
 
     url: str
-    incarnation: int | None
+    incarnation: int
 
 
 class AddressProbe:
@@ -76,14 +76,8 @@ class AddressProbe:
 
     async def _is_target(self) -> bool:
         url, incarnation = self.target
-        # An older release has only this path, which shows that some node is there.
-        path = "/healthz"
-        expected = b"ok\n"
-        if incarnation is not None:
-            path = INSTANCE_PATH
-            expected = instance_text(incarnation)
-        response = await self._ask(url, Request("GET", path))
+        response = await self._ask(url, Request("GET", INSTANCE_PATH))
         # The right node answers so when it is overloaded or stopping. It must not count as foreign.
         if response.status >= HTTPStatus.TOO_MANY_REQUESTS:
             raise Unavailable(f"{url}: the response has status {response.status}")
-        return response.body == expected
+        return response.body == instance_text(incarnation)

@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 
 from timeball import App, Every, current_execution
-from timeball.client import Outbox, Overloaded, Task, Unavailable, Worker
+from timeball.client import Outbox, Overloaded, Unavailable, Worker
 from timeball.client.messages import LimitUse, RateLimit
 from timeball.client.testing import ImmediateCluster, RecordingCluster, VirtualCluster
 
@@ -248,18 +248,3 @@ def test_outbox_takes_all_calls_with_their_options(tmp_path):
         outbox.relay()
         cluster.run_until_idle()
     assert loaded == [2, 1, 0]
-
-
-def test_wrapper_of_submit_many_needs_no_when_full_parameter(monkeypatch):
-    submit_many = Task.submit_many
-    sizes = []
-
-    def traced(task, client, calls):
-        sizes.append(len(calls))
-        return submit_many(task, client, calls)
-
-    monkeypatch.setattr(Task, "submit_many", traced)
-    with RecordingCluster(app):
-        asyncio.run(load.aenqueue_many([(1,)]))
-        load.enqueue_many([(2,), (3,)])
-    assert sizes == [1, 2]

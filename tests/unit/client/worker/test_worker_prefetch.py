@@ -230,19 +230,3 @@ def test_a_cluster_without_reservations_is_never_asked_for_more_than_the_free_sl
         assert max(peak) == 10
 
     kit.run(scenario())
-
-
-def test_a_client_that_overrides_claim_without_the_prefetch_option_still_works(kit):
-    class Custom(Client):
-        async def claim(self, *, worker, queue, max_executions, wait_ms, lease_ms, request_id,
-                        timeout_ms, tags):  # fmt: skip
-            return await super().claim(worker=worker, wait_ms=wait_ms, request_id=request_id)
-
-    async def scenario():
-        async with kit.peers(1) as [peer], Custom(peer.url) as client:
-            peer.then("/v1/claims", kit.granted(kit.delivery(1)))
-            async with Worker(client, "default", lambda context: None) as worker:
-                await peer.until(lambda: peer.to("/v1/executions/complete"))
-        assert worker.counts["completed"] == 1
-
-    kit.run(scenario())
