@@ -172,9 +172,8 @@ groups:
         annotations:
           summary: "Jobs in queue {{ $labels.queue }} are stuck: {{ $labels.cause }}."
           description: "{{ $labels.remedy }}. timeball queue show has the details."
-      # The part after "or" is for a leader of 0.16.0 or earlier.
       - alert: TimeballBacklogOld
-        expr: max by (job, queue) (timeball_backlog_age_seconds or (timeball_oldest_due_age_seconds unless on (job, queue) (timeball_backlog_age_seconds or timeball_paused_queue{queue!="(other)"} > 0))) > 300
+        expr: max by (job, queue) (timeball_backlog_age_seconds) > 300
         for: 5m
         labels:
           severity: warning

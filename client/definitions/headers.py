@@ -109,7 +109,6 @@ def has_context(payload: object) -> bool:
     """Return whether a payload that is about to be sent has headers that a repeat may change."""
     if not isinstance(payload, TaskCall):
         return False
-    # An older node keeps the app in the payload, and an older client does not send it.
     return APP_HEADER in payload.headers or any(map(is_passed_on, payload.headers))
 
 

@@ -9,7 +9,7 @@ from msgspec import Meta
 MAX_PAYLOAD_BYTES = 1024 * 1024
 """Maximum size of a payload, a result, a checkpoint or a message, encoded as MessagePack."""
 SMALL_VALUE_BYTES = 64 * 1024
-"""Every cluster accepts a value of this size. A larger one needs feature level 12."""
+"""A value of up to this size always stays in the cluster, and needs no special handling."""
 MAX_PROGRESS_BYTES = 1_024
 """Maximum size of an attempt's progress, encoded as MessagePack."""
 MAX_BATCH = 1_000

@@ -248,7 +248,7 @@ def _needs_arguments(task: Task[..., Any]) -> bool:
 
 
 def _why_not_declared(task: Task[..., Any]) -> str:
-    """Such a task's schedule is a default for `submit`, as it was before workers declared jobs."""
+    """Such a task's schedule is a default for `submit` only."""
     if _needs_arguments(task):
         return "it needs arguments; give its parameters defaults, or use declare_schedule"
     if extra := undeclarable(task.declared_options):

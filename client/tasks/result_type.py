@@ -168,7 +168,7 @@ class ResultType:
     def __call__(self, stored: Any, types: ResultTypes | None = None) -> Any:
         """Return the value that the task returned. Raises TypeError if that is not possible."""
         remedy = "client.execution(...).result has the stored value"
-        if types is None:  # an older node does not take them out of the value
+        if types is None:  # a child's result in a checkpoint still has them inside
             stored, types = split_result(stored)
         if types is not None and types.altered:
             raise TypeError(

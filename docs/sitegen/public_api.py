@@ -1,4 +1,4 @@
-"""What the Python reference shows, on which page, and which released names it leaves out."""
+"""What the Python reference shows, on which page, and which internal names it leaves out."""
 
 from __future__ import annotations
 
@@ -176,7 +176,7 @@ INTERNAL = {
     "TaskJob": "of",
     "VirtualCluster": "way",
 }
-"""For each module or class, the released names that only Timeball itself should use."""
+"""For each module or class, the names that only Timeball itself should use."""
 
 CREATED_BY_TIMEBALL = {
     "BatchTask",

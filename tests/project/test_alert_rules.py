@@ -83,7 +83,6 @@ def at_node(alert, metric, value, after, labels=""):
 
 
 OLD_BACKLOG = {on("a", "timeball_backlog_age_seconds", MAIL): 301}
-OLDER_LEADER = dict.fromkeys(OLD_BACKLOG) | {on("a", "timeball_oldest_due_age_seconds", MAIL): 301}
 CAUSE = 'cause="no_worker"'
 STUCK = {
     on("a", "timeball_stuck_age_seconds", f"{MAIL},{CAUSE}"): 61,
@@ -123,7 +122,6 @@ CASES = [
     at_node("TimeballDerivedViewFailed", VIEW_FAILURES, 2, 0, 'view="metrics"'),
     at_node("TimeballLogTimeAhead", "timeball_log_time_ahead_seconds", 3, 1),
     Case(STUCK, 4, "TimeballQueueStuck", f'{MAIL},{CAUSE},remedy="Start one"'),
-    Case(OLDER_LEADER, 5, "TimeballBacklogOld", MAIL),
     Case(OLD_BACKLOG, 5, "TimeballBacklogOld", MAIL),
     Case(everywhere("timeball_dead_executions", 2, MAIL), 1, "TimeballDeadLetters", MAIL),
     Case({MISSED: 1}, 0, "TimeballDeadlinesExceeded", MAIL),

@@ -249,7 +249,7 @@ class CheckpointTable:
     async def _refused(
         self, call: DurableCall, fields: Fields, blocking: bool, why: Exception
     ) -> Checkpoint | None:
-        """A cluster below feature level 10 cannot drop, which these facts can do without."""
+        """Fail the run, unless the write fits without the stored reads or without its `drop`."""
         is_learned = call.name.startswith(LEARNED)
         is_full = isinstance(why, TooLarge) and call.name not in self._too_large
         # Stored reads are only a fallback, so they give way before the task's own write fails.

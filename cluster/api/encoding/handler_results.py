@@ -185,8 +185,6 @@ def prefers_heeding_pause(request: Request) -> bool:
     return _preferred(request.headers.get("prefer", ""), "pause") == "heed"
 
 
-# These are preferences rather than fields of the body, because an older node rejects a field that
-# it does not know, but ignores a preference.
 class ClaimPreferences:
     """What a worker asks for in a claim; see `ClaimRequest`."""
 

@@ -367,7 +367,7 @@ RULES = (
         "members-any-response-is-the-node",
         "An address counts only if the node itself responds there.",
         "cluster/health/probes.py::AddressProbe._is_target",
-        "response.body == expected",
+        "response.body == instance_text(incarnation)",
         "True",
         ["test_new_node_has_no_vote_while_its_http_address_is_wrong"],
     ),

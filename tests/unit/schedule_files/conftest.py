@@ -7,20 +7,10 @@ from click.testing import CliRunner
 
 from timeball.client.cli import context, main
 from timeball.client.testing import SyncVirtualCluster
-from timeball.cluster.api import routes
 
 
 @pytest.fixture
-def cluster(monkeypatch, request):
-    """With the parameter "0.5.0" or "0.6.0", the node lacks endpoints of later releases."""
-    if release := getattr(request, "param", ""):
-        newer = (
-            "NotificationRule",
-            "NotificationRules",
-            *["applySchedules"] * (release == "0.5.0"),
-        )
-        older = tuple(each for each in routes.ENDPOINTS if not each.id.endswith(newer))
-        monkeypatch.setattr(routes, "ENDPOINTS", older)
+def cluster(monkeypatch):
     with SyncVirtualCluster() as cluster:
         monkeypatch.setattr(context, "asyncio", SimpleNamespace(run=cluster._run))
         monkeypatch.setattr(context, "Client", lambda *_, **__: cluster._cluster.client())

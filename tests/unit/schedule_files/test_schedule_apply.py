@@ -34,10 +34,7 @@ env = { LANG = "C" }
 '''
 HEAD = 'owner = "billing"\n[schedules.good]\nevery = "1m"\n[schedules.bad]\n'
 
-each_server = pytest.mark.parametrize("cluster", ["current", "0.5.0"], indirect=True)
 
-
-@each_server
 def test_a_file_creates_its_jobs_and_applying_it_again_changes_nothing(schedule, jobs):
     planned = schedule("apply s.toml --dry-run", FILE).stdout
     assert "would create nightly: At 03:00 on Monday to Friday (Europe/Berlin)" in planned
@@ -83,7 +80,6 @@ def test_schedule_file_in_another_encoding_is_refused_by_name(schedule, jobs, en
     assert not jobs()
 
 
-@each_server
 def test_prune_removes_only_the_jobs_of_this_owner(schedule, jobs, cluster):
     schedule("apply s.toml", FILE)
     schedule("apply other.toml", 'owner = "billing-2"\n[schedules.other]\nevery = "1m"')
@@ -97,7 +93,6 @@ def test_prune_removes_only_the_jobs_of_this_owner(schedule, jobs, cluster):
     assert "needs an owner" in schedule("apply s.toml --prune", 'owner = ""', code=1).stderr
 
 
-@each_server
 def test_a_job_of_another_owner_is_replaced_only_on_request(schedule, jobs):
     schedule("apply s.toml", FILE)
     other = FILE.replace("billing", "shop")
@@ -162,7 +157,6 @@ def test_a_change_that_the_cluster_forbids_stops_the_whole_file(schedule, jobs):
     assert jobs() == before
 
 
-@each_server
 def test_a_job_that_changes_after_the_check_is_not_overwritten(schedule, jobs, monkeypatch):
     schedule("apply s.toml", FILE)
     apply = Client.apply_schedules
@@ -180,7 +174,6 @@ def test_a_job_that_changes_after_the_check_is_not_overwritten(schedule, jobs, m
     assert jobs()["nightly"].priority == 1
 
 
-@each_server
 def test_prune_in_several_requests_keeps_every_job_of_the_file(schedule, jobs, monkeypatch):
     def file_of(names):
         return 'owner = "o"\n' + "".join(f'[schedules.{name}]\nevery = "1h"\n' for name in names)
