@@ -69,7 +69,8 @@ class LimitsSection(ConfigSection, frozen=True):
     idempotency_max_window_ms: Annotated[int, Meta(ge=1_000, le=366 * 86_400_000)] = 30 * 86_400_000
     """The longest window that a request may set."""
     idempotency_keys: Annotated[int, Meta(ge=1, le=100_000_000)] = 1_000_000
-    """Number of keys with a window to keep. Beyond it, the oldest are forgotten early."""
+    """Number of keys with a window to keep while the cluster is below feature level 23. From that
+    level on, every key lasts for its window, and only the memory budget limits them."""
     idempotency_keys_held: Annotated[int, Meta(ge=1, le=100_000_000)] = 1_000_000
     """Maximum number of keys held until their job ends. Further creates with such a key get 429."""
     claim_memory_ms: Annotated[int, Meta(ge=1_000, le=3_600_000)] = 60_000
@@ -79,7 +80,8 @@ class LimitsSection(ConfigSection, frozen=True):
     request_memory_ms: Annotated[int, Meta(ge=1_000, le=86_400_000)] = 600_000
     """How long another write can be repeated with its request id."""
     request_memory: Annotated[int, Meta(ge=1, le=10_000_000)] = 200_000
-    """Number of created jobs, and separately of other writes, remembered for such repeats."""
+    """Number of created jobs, and separately of other writes, remembered for such repeats. Those
+    of the last 30 s stay even beyond it."""
     max_pending: Annotated[int, Meta(ge=1, le=100_000_000)] = 2_000_000
     """Maximum number of pending executions and steps of running workflows. Further creates get
     429."""

@@ -64,10 +64,6 @@ _TOTALS = {
     "rejected": (
         "Create requests rejected because their idempotency key was in use (on_duplicate=reject)"
     ),
-    "keys_forgotten": (
-        "Idempotency keys evicted before their window ended because the key limit was reached. A "
-        "repeat can then create a second job, so raise idempotency_keys or use shorter windows"
-    ),
     "claimed": "Leases granted",
     "succeeded": "Executions that succeeded",
     "failed": "Attempts reported as failed",

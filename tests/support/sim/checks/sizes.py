@@ -9,6 +9,7 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.model.sizes import OUTCOME_BYTES, execution_bytes, job_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.feature_levels import KEY_COSTS
 from timeball.cluster.state.store import EndedJob
 
 
@@ -59,7 +60,7 @@ def sizes_add_up(machine: StateMachine) -> bool:
                 unfinished[job.queue] += size
                 kinds[kind_of(job)] = job
     keys: Counter[str] = Counter()
-    for job in kinds.values():
+    for job in kinds.values() if store.level >= KEY_COSTS else ():  # a golden journal starts lower
         keys[job.queue] += key_bytes(job.partition_key, job.options)
     jobs = unfinished.total() + keys.total()
     return (
