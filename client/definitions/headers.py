@@ -109,6 +109,7 @@ def has_context(payload: object) -> bool:
     """Return whether a payload that is about to be sent has headers that a repeat may change."""
     if not isinstance(payload, TaskCall):
         return False
+    # The app counts too, because early releases have stored it in the payload, or not at all.
     return APP_HEADER in payload.headers or any(map(is_passed_on, payload.headers))
 
 

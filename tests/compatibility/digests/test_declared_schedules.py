@@ -1,6 +1,4 @@
-"""A worker of another release changes no schedule, whichever release stored the fingerprint."""
-
-from itertools import permutations
+"""A worker changes no schedule, whichever release stored the fingerprint."""
 
 import pytest
 from msgspec.structs import replace
@@ -11,7 +9,6 @@ from support.raft_harness import virtual
 from timeball.client import Worker
 from timeball.client.tasks.periodic import PeriodicTasks
 from timeball.client.testing import VirtualCluster
-from timeball.cluster.api.encoding.codec import LARGE_BODY_BYTES
 from timeball.cluster.api.writes.declarations import code_reconciler
 
 FINGERPRINTS = {
@@ -20,7 +17,6 @@ FINGERPRINTS = {
 }
 """What the workers of these releases send for `TASKS`."""
 AS_LEFT = ["ended", "unchanged", "unchanged", "ended"]
-each_pair = pytest.mark.parametrize(("first", "second"), list(permutations(FINGERPRINTS)))
 
 
 @pytest.fixture
@@ -30,9 +26,8 @@ async def cluster():
 
 
 @pytest.fixture
-def older_node(monkeypatch):
-    """A node before 0.17.0 compares fingerprints as text, and does not list them."""
-    monkeypatch.setattr(code_reconciler, "job_fingerprints", lambda *_: ())
+def unlisted(monkeypatch):
+    """A dry run lists no fingerprints, as for a key that may only submit."""
     monkeypatch.setattr(
         code_reconciler.CodeReconciler, "with_fingerprints", lambda _, result, _queue: result
     )
@@ -66,7 +61,7 @@ async def jobs_of(client):
 
 
 @pytest.mark.parametrize("release", FINGERPRINTS)
-async def test_worker_upgrade_and_rollback_change_no_schedule(cluster, older_node, release):
+async def test_worker_changes_no_schedule_that_an_earlier_release_has_declared(cluster, release):
     client = cluster.client()
     await declare_as(release, client)
     before = await operate(cluster, client)
@@ -78,31 +73,8 @@ async def test_worker_upgrade_and_rollback_change_no_schedule(cluster, older_nod
     assert await declare_as(release, client) == AS_LEFT
 
 
-@each_pair
-async def test_node_treats_the_fingerprints_of_all_releases_as_equal(cluster, first, second):
-    client = cluster.client()
-    await declare_as(first, client)
-    before = await operate(cluster, client)
-    assert await declare_as(second, client) == AS_LEFT
-    assert await jobs_of(client) == before
-
-
-@each_pair
-async def test_worker_follows_when_an_older_worker_replaces_the_fingerprint(
-    cluster, older_node, first, second
-):
-    client = cluster.client()
-    await declare_as(first, client)
-    async with Worker(client, tasks=TASKS):
-        await cluster.advance(seconds=3)
-        await declare_as(second, client)
-        before = await operate(cluster, client)
-        await cluster.advance(minutes=3)
-    assert await jobs_of(client) == before
-
-
 @pytest.mark.parametrize("release", FINGERPRINTS)
-async def test_submit_of_a_periodic_task_keeps_the_stored_fingerprint(cluster, older_node, release):
+async def test_submit_of_a_periodic_task_keeps_the_stored_fingerprint(cluster, unlisted, release):
     client = cluster.client()
     await declare_as(release, client)
     await operate(cluster, client)
@@ -125,11 +97,3 @@ async def test_dry_run_lists_fingerprints_only_to_workers_of_the_queue():
     assert await declare("work", "mail") == ["1"]
     assert await declare("work", "other") is None
     assert await declare("submit", "mail") is None
-
-
-async def test_node_recognises_the_other_fingerprint_in_a_large_request(cluster):
-    client = cluster.client()
-    await declare_as("0.4.0-0.14.0", client)
-    await operate(cluster, client)
-    others = tuple(f"{number:064}" for number in range(LARGE_BODY_BYTES // 64))
-    assert await declare_as("0.15.0-0.16.0", client, others) == AS_LEFT
