@@ -313,6 +313,8 @@ class Summary(Message, frozen=True):
     """The path of the damaged file that was set aside, while it exists."""
     kept_bytes: int = 0
     """See `Retention.kept_bytes`."""
+    longest_keep_ms: int = 0
+    """The longest age limit that a queue has of its own."""
 
     @property
     def needs_peers(self) -> bool:

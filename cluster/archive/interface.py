@@ -91,7 +91,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     complete_since_ms: int = 0
     """Some executions that finished before this time are in no node's archive; else 0."""
     kept_since_ms: int = 0
-    """What finished before this time has expired, whether or not it was archived."""
+    """Ordinary history before this time has expired, whether or not it was archived."""
     partial: bool = False
     """Whether a peer may have records that this archive lacks."""
     dead_letters_intact: bool = False

@@ -19,7 +19,7 @@ from timeball.cluster.archive.gaps import GapFiller
 from timeball.cluster.archive.interface import Archive, ArchiveUnavailable, Status
 from timeball.cluster.archive.links import InlineLink, Location
 from timeball.cluster.archive.peers import Answer, Peers, Question
-from timeball.cluster.archive.queries import END_MS, Statistics, StatisticsQuery
+from timeball.cluster.archive.queries import Statistics, StatisticsQuery
 from timeball.cluster.archive.rows import PLACE_BITS
 from timeball.cluster.archive.storage_client import StorageClient
 from timeball.cluster.derived.failures import ARCHIVE, DerivedViews
@@ -403,7 +403,7 @@ class ArchiveService(Archive):
             executions=summary.executions,
             oldest_ms=summary.oldest_ms,
             complete_since_ms=lost_ms,
-            kept_since_ms=min(summary.oldest_ms or END_MS, summary.time_ms - self._policy.keep_ms),
+            kept_since_ms=summary.time_ms - max(summary.longest_keep_ms, self._policy.keep_ms),
             partial=has_gap or summary.lacks != "nothing",
             # A gap may hide a replay, so a letter could run twice. Evicted successes hide none.
             dead_letters_intact=not (failing or has_gap or copying)

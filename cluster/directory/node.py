@@ -23,13 +23,14 @@ from timeball.client.runtime.directory_layout import (
 )
 from timeball.cluster.archive.interface import DIRECTORY
 from timeball.cluster.archive.links import Location, ProcessLink
+from timeball.cluster.backup.own_copies import UPGRADE_BACKUP
 from timeball.cluster.config import ConfigError, Settings
 from timeball.cluster.config.directory import directory_settings
 from timeball.cluster.directory.lifetime import Lifetime, listen
 from timeball.cluster.directory.log_file import log_to_file
 from timeball.cluster.directory.start_progress import StartProgress
 from timeball.cluster.directory.takeover import HeldDisk, taking_over
-from timeball.cluster.directory.upgrade_backup import BACKUP, back_up
+from timeball.cluster.directory.upgrade_backup import back_up
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Corrupted, DiskFull, Halted, Misconfigured
 from timeball.cluster.raft.members import Members
@@ -68,8 +69,8 @@ def serve(path: str, started: Callable[[], None], archive: Forked | None) -> str
         problem = str(error)
         if isinstance(error, Corrupted):
             problem += f"; {recovery_advice()}"
-        elif isinstance(error, Halted) and BACKUP.exists():
-            problem += f"; to return to an earlier release, restore {path / BACKUP}"
+        elif isinstance(error, Halted) and UPGRADE_BACKUP.exists():
+            problem += f"; to return to an earlier release, restore {path / UPGRADE_BACKUP}"
         _log.critical("the node cannot start: %s", problem)
         return problem
     except Exception as error:  # noqa: BLE001 (the launcher raises it)

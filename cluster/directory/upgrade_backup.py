@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import logging
 from contextlib import aclosing, closing, suppress
-from pathlib import Path
 
-from timeball.client.runtime.directory_layout import BACKUPS
 from timeball.cluster.api.endpoints.backup import backup_parts
+from timeball.cluster.backup.own_copies import UPGRADE_BACKUP
 from timeball.cluster.http.messages import StreamBroken
 from timeball.cluster.raft.errors import DiskFull
 from timeball.cluster.raft.storage.filesystem import RealDisk
@@ -15,8 +14,7 @@ from timeball.cluster.services.node import Services
 
 _log = logging.getLogger(__name__)
 
-BACKUP = Path(BACKUPS, "before-upgrade.backup")
-_UNFINISHED = BACKUP.with_suffix(".tmp")
+_UNFINISHED = UPGRADE_BACKUP.with_suffix(".tmp")
 
 
 async def back_up(services: Services) -> str | None:
@@ -26,28 +24,29 @@ async def back_up(services: Services) -> str | None:
             await _write(services, with_archive=services.archive.status().state != "off")
         except StreamBroken:
             # The archive has failed, or has a gap. That must not keep the level down for ever.
-            _log.warning("%s will lack the history of finished jobs", BACKUP)
+            _log.warning("%s will lack the history of finished jobs", UPGRADE_BACKUP)
             await _write(services, with_archive=False)
     except (OSError, DiskFull) as error:
         with suppress(OSError):
             _UNFINISHED.unlink()
         return (
-            f"its data needs an upgrade, but writing {BACKUP} first has failed: {error}. Fix that "
+            f"its data needs an upgrade, but writing {UPGRADE_BACKUP} first has failed: "
+            f"{error}. Fix that "
             "and start again. Until then the data is unchanged, and the former release can open it"
         )
-    _log.info("wrote %s, at feature level %d", BACKUP, services.state.level)
+    _log.info("wrote %s, at feature level %d", UPGRADE_BACKUP, services.state.level)
     return None
 
 
 async def _write(services: Services, *, with_archive: bool) -> None:
     disk = RealDisk()
-    BACKUP.parent.mkdir(exist_ok=True)
+    UPGRADE_BACKUP.parent.mkdir(exist_ok=True)
     with closing(disk.create(_UNFINISHED)) as file:
         async with aclosing(backup_parts(services, with_archive)) as parts:
             async for part in parts:
                 file.append(part)
         file.sync()
-    disk.replace(_UNFINISHED, BACKUP)
+    disk.replace(_UNFINISHED, UPGRADE_BACKUP)
     # `BACKUPS` may be new too. The path is relative, so this ends at the node's directory.
-    for directory in BACKUP.parents:
+    for directory in UPGRADE_BACKUP.parents:
         disk.sync_directory(directory)

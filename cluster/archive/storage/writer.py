@@ -266,6 +266,7 @@ class ArchiveWriter:
             compacted=progress.compacted,
             lost_to_damage=progress.lost_to_damage,
             damaged_copy=disk.damaged_copy(),
+            longest_keep_ms=max([keep_ms for keep_ms, _ in progress.queues.values()], default=0),
             kept_bytes=self._retention.kept_bytes(),
         )
 

@@ -13,7 +13,7 @@ RULES = (
     Mutant(
         "store-returns-a-damaged-object",
         "A stored value is verified by its hash.",
-        "client/store/copies.py::read",
+        "client/store/copies.py::read_copy",
         "await access.compute(lambda: hashlib.sha256(data).digest()) == digest",
         "True",
         ["test_a_damaged_object_is_not_returned"],
