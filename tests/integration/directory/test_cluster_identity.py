@@ -99,6 +99,24 @@ def test_two_restores_of_one_backup_share_only_the_keys_of_its_jobs(product, ban
     assert (bank(), distinct_keys(product)) == (3, 6)
 
 
+def test_recovery_keeps_the_keys_of_its_jobs_and_gives_new_jobs_another_identity(product):
+    def claim_key(client):
+        (delivery,) = client.claim(worker="w", queue="default", wait_ms=10_000).executions
+        return delivery.idempotency_key
+
+    with SyncClient(product.url) as client:
+        client.create(payload=1)
+        before = claim_key(client)
+    product.wait_until_no_process_is_left()
+    (metadata,) = product.jobs.rglob("metadata")
+    metadata.write_bytes(b"damaged")
+    product.timeball("recover", product.url)
+    with SyncClient(product.url) as client:
+        assert claim_key(client) == before
+        client.create(payload=2)
+        assert claim_key(client).rpartition("-")[2] != before.rpartition("-")[2]
+
+
 @pytest.mark.parametrize("is_created_before_the_upgrade", [True, False])
 def test_attempts_on_old_and_new_workers_have_one_key_and_one_transaction(
     product, bank, is_created_before_the_upgrade

@@ -6,6 +6,7 @@ import pytest
 
 from support.backups import backup_of, restored
 from support.workflows.state_driver import Driver
+from timeball.client.testing import VirtualCluster
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.definitions import Every, RetryPolicy, Timetable
 from timeball.cluster.state.schema.feature_levels import IDENTITIES
@@ -92,6 +93,16 @@ def test_two_restores_of_one_backup_share_ids_but_no_new_key():
         keys |= {key(driver, hold) for hold in holds[-1]}
     assert holds[0] == holds[1]
     assert len(keys) == 4
+
+
+async def test_every_test_cluster_gives_out_the_same_keys():
+    keys = set()
+    for _ in range(2):
+        async with VirtualCluster() as cluster:
+            await cluster.client().create(payload=1)
+            claimed = await cluster.client().claim(worker="w", queue="default", wait_ms=1_000)
+            keys.add(claimed.executions[0].idempotency_key)
+    assert len(keys) == 1
 
 
 @pytest.mark.parametrize("seed", range(10))
