@@ -43,7 +43,7 @@ class Wire:
         if raw:
             headers += ("Content-Type: application/json", f"Content-Length: {len(raw)}")
         head = "\r\n".join(
-            [f"{line} HTTP/1.1", "Host: node", key.header_line.strip(), *headers, "", ""]
+            [f"{line} HTTP/1.1", "Host: localhost", key.header_line.strip(), *headers, "", ""]
         )
         self.writer.write(head.encode() + raw)
 
