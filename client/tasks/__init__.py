@@ -15,9 +15,8 @@ from timeball.client.tasks.app import App
 from timeball.client.tasks.arguments import InvalidArguments
 from timeball.client.tasks.batch import BatchTask
 from timeball.client.tasks.decorator import task
-from timeball.client.tasks.definition import Options, Task
+from timeball.client.tasks.definition import Task
 from timeball.client.tasks.endings import Ending
-from timeball.client.tasks.enqueue import CallArguments
 from timeball.client.tasks.envelope import Envelope, envelope_of
 from timeball.client.tasks.prepared import PreparedCall
 from timeball.client.tasks.results import SyncTaskJob, TaskFailed, TaskJob
@@ -28,11 +27,9 @@ from timeball.client.tasks.schedule_handles import SyncTaskSchedule, TaskSchedul
 __all__ = [
     "App",
     "BatchTask",
-    "CallArguments",
     "Ending",
     "Envelope",
     "InvalidArguments",
-    "Options",
     "PreparedCall",
     "Running",
     "SyncTaskJob",

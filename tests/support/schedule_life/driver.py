@@ -162,11 +162,6 @@ class Driver:
             with suppress(NotFound):
                 await self.client.cancel(self.job_id, whole_name=True)
 
-    async def delete_as_release_0_23(self):
-        found = await self.client.find_schedules(schedule_lookups.of_task(self._task, "ann"))
-        with suppress(NotFound):
-            await self.client.cancel(found.place.job_id or found.place.ended_job_id)
-
     async def has_job(self):
         with suppress(NotFound):
             return bool(await self.client.job_by_name(NAME))

@@ -75,7 +75,7 @@ def timer_story(seed):
             ("edit", "card", pick(range(9)), pick(WAYS)),
             ("wait", pick([1, 3, 9]), pick([True, False, False])),
             ("outage", pick([0, 0, 3])),
-            pick([("cancel",), ("delete_as_release_0_23",)]),
+            ("cancel",),
             pick([("pause", None), ("resume",), ("trigger",), ("compact",), ("deploy",)]),
         ]
         return pick(steps)
@@ -178,15 +178,6 @@ class Telling:
         if self.model.record or (self.model.kind == "task" and self.model.has_earlier_runs):
             self.model.delete(self._caller)
             await self.driver.delete(self._possible(way))
-
-    async def delete_as_release_0_23(self):
-        """Without earlier runs it is a cancel, which spares a run that has deleted the name."""
-        if self.model.kind == "task" and self.model.record:
-            if self.model.has_earlier_runs:
-                self.model.delete()
-            else:
-                self.model.cancel()
-            await self.driver.delete_as_release_0_23()
 
     async def cancel(self):
         if self.model.has_job and self.model.kind != "declared":

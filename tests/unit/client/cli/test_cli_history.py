@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 from timeball.client import FoundExecution
 from timeball.client.cli import export
-from timeball.client.cli.commands import history
+from timeball.client.cli.commands import dead_letters, history
 from timeball.client.cli.options.types import PAST_TIME, require_order
 
 EXECUTION = {
@@ -90,7 +90,9 @@ def test_date_as_a_time_filter_starts_at_local_midnight(text, start, monkeypatch
     assert converted == datetime.fromisoformat(start).timestamp() * 1_000
 
 
-@pytest.mark.parametrize("command", [history.search, history.export, history.stats])
+@pytest.mark.parametrize(
+    "command", [history.search, history.export, history.stats, *dead_letters.dead.commands.values()]
+)
 @pytest.mark.parametrize(
     ("since", "until"),
     [
