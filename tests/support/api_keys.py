@@ -85,7 +85,8 @@ STORED_KEYS = (APP, WORKER, ON_CALL, DEVELOPER, TESTER)
 
 _COMMANDS = {
     r"worker\b(?!s)|notify worker|store clean": WORKER,
-    r"job erase": ADMIN,
+    r"job erase|schedule import": ADMIN,
+    r".* --show-sensitive": ON_CALL,
     r"deploy apply|dead purge|queue (set|clear-limits)|apikey|notify (put|delete|test)": ADMIN,
     r"cluster (add|backup|compact|confirm-backup|move|remove|repair-time|snapshot|transfer)": ADMIN,
     r"cluster (pause|resume)": ADMIN,
@@ -93,7 +94,7 @@ _COMMANDS = {
     r"workers (quiet|resume|terminate)|store reset": ADMIN,
     r"dead replay|bulk stop|job (move|retry|run-now)|job cancel (--(?!name)|$)": ON_CALL,
     r"queue (drain|empty|pause|resume)|execution end-sleep": ON_CALL,
-    r"schedule import|schedule apply .*--prune": DEVELOPER,
+    r"schedule apply .*--prune": DEVELOPER,
     r"job (?!list)|task |workflow (?!list)|schedule (apply|preview)|limits hold": APP,
     r"execution (ask|continue|get|logs|pause|resume|send|stream)|store get": APP,
     r"": READER,

@@ -6,6 +6,8 @@ from support.auth_nodes import ADMIN, HOURLY, AuthNodes
 from support.raft_harness import virtual
 from timeball.client import App, Every, InvalidRequest, PermissionDenied
 from timeball.client.api.current import working_with
+from timeball.cluster.api.endpoints.jobs import PREFER_SENSITIVE
+from timeball.cluster.api.routes import ENDPOINTS
 
 CARD, OTHER = "4242424242424242", "5555555555554444"
 CALL = {"task": "charge", "args": {"order": 7, "card": CARD}, "sensitive": ["card"]}
@@ -133,3 +135,9 @@ async def test_notification_rule_masks_an_argument_and_keeps_it_when_it_is_put_a
     assert (await nodes.admin("PUT", path, rule | {"job": listed["job"]}))["status"] == "unchanged"
     other = await nodes.ask(ADMIN, "PUT", path, rule | {"job": listed["job"] | {"task": "other"}})
     assert other.status == 400
+
+
+def test_follower_serves_a_masked_read_itself():
+    """The leader takes a forwarded read without a preference for a request of the values."""
+    revealing = [each for each in ENDPOINTS if PREFER_SENSITIVE in each.parameters]
+    assert {(each.kind, each.prefers_leader) for each in revealing} == {("read", False)}
