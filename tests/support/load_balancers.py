@@ -48,12 +48,16 @@ class LoadBalancer:
         self._cluster = cluster
         self._directory = directory
         (self._port,) = free_ports(1)
+        self.log = directory / "balancer.log"
+        """Its output. The lines that HAProxy sends to syslog begin with a level, such as `<0>`."""
         self.url = f"https://{LOOPBACK}:{self._port}"
 
     async def __aenter__(self):
         (self._directory / "front.pem").write_bytes(loopback_bundle(self._cluster.settings))
         command = self._nginx() if self._kind == "nginx" else self._haproxy()
-        self._process = await asyncio.create_subprocess_exec(*self._launcher, *command)
+        with self.log.open("ab") as log:
+            command = (*self._launcher, *command)
+            self._process = await asyncio.create_subprocess_exec(*command, stdout=log, stderr=log)
         try:
             await asyncio.wait_for(self._wait_until_ready(), 30)
         except BaseException:
@@ -72,10 +76,12 @@ class LoadBalancer:
     async def _wait_until_ready(self):
         async with READER.session() as session:
             while True:
-                assert self._process.returncode is None, "it has rejected its configuration"
+                assert self._process.returncode is None, self.log.read_text()
                 with contextlib.suppress(aiohttp.ClientError):
                     async with session.get(f"{self.url}/readyz") as response:
-                        if response.ok:
+                        # HAProxy's master ignores a reload until it has logged that.
+                        is_up = self._kind == "nginx" or "Loading success" in self.log.read_text()
+                        if response.ok and is_up:
                             return
                 await asyncio.sleep(0.05)
 
@@ -86,11 +92,17 @@ class LoadBalancer:
             debian = (PROGRAMS["haproxy"][0].directory / "etc/haproxy/haproxy.cfg").read_text()
             text = debian[debian.index("\ndefaults") :] + SIMPLEST_LISTENER
         # These need the installed package.
-        text = re.sub(r"(?m)^\s*(user|group|log|errorfile)\s.*\n", "", text)
+        text = re.sub(r"(?m)^\s*(user|group|errorfile)\s.*\n", "", text)
+        text = text.replace("log /dev/log", "log stdout format short")
+        text = text.replace("abns@timeball", f"abns@timeball-{self._port}")  # tests run in parallel
         return executable, "-W", "-f", self._write("haproxy.cfg", text)
 
     def _nginx(self):
-        self._write("timeball.conf", (CONFIGS / "nginx.conf").read_text())
+        text = (CONFIGS / "nginx.conf").read_text()
+        for number, name in enumerate("abc", 1):
+            text = text.replace(f"192.0.2.{number}:7001", f"tb-{name}:7001")
+        assert "192.0.2." not in text
+        self._write("timeball.conf", text)
         self._write("nginx.conf", NGINX_MAIN)
         return program("nginx"), "-p", self._directory, "-c", "nginx.conf", "-e", "stderr"
 
@@ -104,7 +116,8 @@ class LoadBalancer:
         text = re.sub(r":?443 ssl", f"{LOOPBACK}:{self._port} ssl", text)
         for node in self._cluster.settings.nodes:
             text = text.replace(f"tb-{node.name}:7001", str(node.http))
-        text = re.sub(r"(?m)^ *server .*tb-\w:7001.*\n", "", text)  # of a smaller cluster
+        for absent in set(re.findall(r"tb-(\w):7001", text)):  # from a smaller cluster
+            text = re.sub(rf"(?m)^.*(tb-{absent}:7001|(leader|ready)/{absent}).*\n", "", text)
         text = text.replace("/etc/timeball/ca.pem", f'"{shared_ca_file()}"')
         text = text.replace("/etc/ssl/private/jobs.example.com", str(self._directory / "front"))
         (self._directory / name).write_text(text)

@@ -6,6 +6,7 @@
 import asyncio
 import base64
 import contextlib
+import ipaddress
 import json
 import os
 import random
@@ -361,22 +362,113 @@ async def test_haproxy_prefers_the_leader_and_fails_no_read_when_that_changes(tm
         await wait_until_served_by(session, balancer.url, [await cluster.leader()])
 
 
-async def test_haproxy_ends_the_claims_that_wait_on_a_frozen_leader(tmp_path, queue):
+@pytest.mark.parametrize("prefers_leader", [True, False])
+async def test_haproxy_ends_the_claims_that_wait_on_a_frozen_leader(
+    tmp_path, queue, prefers_leader
+):
+    edits = {} if prefers_leader else {"lt 3000": "lt 0"}
+    async with (
+        RealCluster.in_directory(tmp_path / "cluster") as cluster,
+        LoadBalancer("haproxy", cluster, tmp_path, edits=edits) as balancer,
+        ADMIN.session() as session,
+        TESTER.client(balancer.url) as client,
+        TESTER.client(cluster.urls) as direct,
+    ):
+        leader = await cluster.leader()
+        serving = [leader] if prefers_leader else cluster.names
+        await wait_until_served_by(session, balancer.url, serving)
+        options = {"queue": queue, "wait_ms": 60_000, "max_executions": 1}
+        claims = asyncio.gather(*(client.claim(worker=name, **options) for name in "xyz"))
+        while (await direct.queue(queue)).waiting_claims < 3:  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+        cluster.signal(leader, signal.SIGSTOP)
+        await client.create_many([NewJob(queue=queue)] * 3)
+        claimed = await asyncio.wait_for(claims, 20)
+        await cluster.kill(leader)
+    assert [len(one.executions) for one in claimed] == [1] * 3
+
+
+async def test_haproxy_gives_up_a_frozen_leader_within_two_seconds():
+    """By its settings, since a clock would measure the test machine's load."""
+    text = (CONFIGS / "haproxy.cfg").read_text()
+    pattern = r"default-server check inter (\d+)ms fastinter (\d+)ms fall (\d+)"
+    inter_ms, fastinter_ms, fall = map(int, re.search(pattern, text).groups())
+    (verdict_ms,) = map(int, re.findall(r"default-server inter (\d+)ms fall 1 ", text))
+    # The first check begins within `inter`, and each one fails after that long.
+    assert inter_ms + fall * inter_ms + (fall - 1) * fastinter_ms + verdict_ms < 2_000
+
+
+async def test_haproxy_ends_no_claim_while_checks_are_slow_and_no_other_node_leads(tmp_path, queue):
+    async with (
+        RealCluster.in_directory(tmp_path / "cluster", names=["a"]) as cluster,
+        LoadBalancer("haproxy", cluster, tmp_path) as balancer,
+        TESTER.client(cluster.urls) as direct,
+    ):
+        claim = asyncio.create_task(claim_once(balancer.url, queue, wait_ms=60_000))
+        await wait_for_claims(direct, queue)
+        async with frozen(cluster):
+            await wait_for_log(balancer, "ready/a is DOWN")
+            await asyncio.sleep(2)
+        balancer.reload()
+        await asyncio.sleep(1)
+        await direct.create(queue=queue)
+        assert (await claim)["attempt"] == 1
+
+
+async def wait_for_log(balancer, text):
+    async with asyncio.timeout(30):
+        while text not in balancer.log.read_text():  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+
+async def test_haproxy_logs_no_alarm_at_a_planned_handover(tmp_path):
     async with (
         RealCluster.in_directory(tmp_path / "cluster") as cluster,
         LoadBalancer("haproxy", cluster, tmp_path) as balancer,
         ADMIN.session() as session,
-        TESTER.client(balancer.url) as client,
+    ):
+        for name in "abcabc":
+            if name != await cluster.leader():
+                await cluster.transfer_leadership(name)
+            await wait_until_served_by(session, balancer.url, [name])
+        assert not re.findall(r"(?m)^<[0-3]>.*", balancer.log.read_text())
+        await cluster.kill("a")
+        await wait_for_log(balancer, "nodes/a is DOWN")
+
+
+async def test_node_at_its_bound_of_connections_refuses_only_the_excess(tmp_path, queue):
+    async def claim(session):
+        body = {"queue": queue, "worker": "w", "wait_ms": 60_000}
+        async with session.post(f"{balancer.url}/v1/claims", json=body) as response:
+            return response.status
+
+    process = {"connections_per_peer": 40}
+    async with (
+        RealCluster.in_directory(tmp_path / "cluster", process=process) as cluster,
+        LoadBalancer("haproxy", cluster, tmp_path) as balancer,
+        ADMIN.session() as admin,
+        WORKER.session() as session,
+        WORKER.client(balancer.url) as worker,
+        TESTER.client(cluster.urls) as direct,
     ):
         leader = await cluster.leader()
-        await wait_until_served_by(session, balancer.url, [leader])
-        claim = asyncio.create_task(client.claim(queue=queue, worker="w", wait_ms=60_000))
-        await wait_for_claims(client, queue)
-        cluster.signal(leader, signal.SIGSTOP)
-        await client.create(queue=queue)
-        claimed = await asyncio.wait_for(claim, 20)
-        await cluster.kill(leader)
-    assert len(claimed.executions) == 1
+        await wait_until_served_by(admin, balancer.url, [leader])
+        await direct.create(queue=f"{queue}-held")
+        held = await claim_once(balancer.url, f"{queue}-held", lease_ms=60_000)
+        claims = []
+        for _ in range(60):
+            claims.append(asyncio.create_task(claim(session)))
+            await asyncio.sleep(0.1)  # 120 handshakes at once outlast `timeout connect` under load
+        await asyncio.sleep(6)  # the load balancer's probes, and those of the other nodes
+        waiting = [one for one in claims if not one.done()]
+        (report,) = await worker.complete([Success(held["execution_id"], held["token"])])
+        for one in waiting:
+            one.cancel()
+        assert report.verdict == "accepted"
+        assert 20 <= len(waiting) <= 40
+        assert {one.result() for one in claims if one not in waiting} == {503}
+        assert f"nodes/{leader} is DOWN" not in balancer.log.read_text()
+        assert "handing over" not in cluster.log_path(leader).read_text()
 
 
 @pytest.mark.parametrize(
@@ -404,17 +496,42 @@ async def test_haproxy_does_not_send_the_requests_host_as_the_server_name(shared
         assert response.status == 200
 
 
+def with_hosts(directory, text):
+    """Return a launcher whose program knows only the names in a hosts file, and that file."""
+    hosts = directory / "hosts"
+    hosts.write_text(text)
+    sources = directory / "nsswitch.conf"
+    sources.write_text("passwd: files\ngroup: files\nhosts: files\n")
+    mounts = [f"mount -n --bind {file} /etc/{file.name}" for file in (hosts, sources)]
+    script = " && ".join([*mounts, 'exec "$@"'])
+    as_root = ["--map-root-user"] if os.getuid() else []
+    return ("unshare", "--mount", *as_root, "sh", "-c", script, "sh"), hosts
+
+
+async def test_haproxy_starts_while_a_nodes_name_is_gone(shared_cluster, tmp_path):
+    launcher, _ = with_hosts(tmp_path, "")
+    edits = {"tb-c:7001": "gone:7001", "Timeball-Role": "Unknown"}
+    async with (
+        LoadBalancer("haproxy", shared_cluster, tmp_path, edits=edits, launcher=launcher) as one,
+        ADMIN.session() as session,
+    ):
+        await wait_until_served_by(session, one.url, "ab")
+
+
+async def test_nginx_file_needs_no_name_to_start():
+    """nginx exits if it cannot look up one name of an upstream."""
+    hosts = re.findall(r"(?m)^ *server (\S+):7001", (CONFIGS / "nginx.conf").read_text())
+    assert len({ipaddress.ip_address(host) for host in hosts}) == 3
+
+
 @pytest.mark.parametrize("kind", OURS)
 async def test_reload_follows_a_name_to_its_new_address(shared_cluster, tmp_path, kind):
     runbook = (CONFIGS.parent / "docs/guides/runbook.md").read_text()
     assert "reload your" in runbook.partition("## Lose a node")[2].partition("\n## ")[0]
     nodes = shared_cluster.settings.nodes
     edits = {f"tb-{node.name}:7001": f"new-{node.name}:{node.http.port}" for node in nodes}
-    hosts = tmp_path / "hosts"
-    hosts.write_text("127.0.0.1 new-a new-b\n127.0.0.2 new-c\n")  # no node listens there
-    script = f'mount -n --bind {hosts} /etc/hosts && exec "$@"'
-    as_root = ["--map-root-user"] if os.getuid() else []
-    launcher = ("unshare", "--mount", *as_root, "sh", "-c", script, "sh")
+    # No node listens at the second address.
+    launcher, hosts = with_hosts(tmp_path, "127.0.0.1 new-a new-b\n127.0.0.2 new-c\n")
     edits["Timeball-Role"] = "Unknown"  # so that HAProxy uses every node
     async with (
         LoadBalancer(kind, shared_cluster, tmp_path, edits=edits, launcher=launcher) as balancer,
