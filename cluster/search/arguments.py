@@ -12,8 +12,6 @@ from typing import Any, Final
 
 import msgspec
 
-from timeball.client.messages import COMMAND_TASK
-
 MAX_DECODED_BYTES: Final = 64 * 1024
 _MAX_ARGUMENTS: Final = 1_000
 """A large payload with more is not taken apart."""
@@ -23,9 +21,11 @@ UNNAMED: Final = "$positional"
 """For an erase: the positional arguments of a Django call that do not have a name in it."""
 _CALL_KEYS: Final = frozenset({"task", "headers", "types", "sensitive"})
 _DJANGO_KEYS: Final = frozenset({"args", "kwargs", "backend", "enqueued_at"})
-_OWN_SENSITIVE: Final = {COMMAND_TASK: {"": ("env",)}}
+_COMMAND_TASK: Final = "timeball.command"
+"""Repeated here, because the archive's process does not import the client."""
+_OWN_SENSITIVE: Final = {_COMMAND_TASK: {"": ("env",)}}
 """A crontab often sets a password as a variable. No declaration can make those visible."""
-_COMMAND_BYTES: Final = COMMAND_TASK.encode()
+_COMMAND_BYTES: Final = _COMMAND_TASK.encode()
 _UNDECODABLE: Final = (ValueError, TypeError, OverflowError, RecursionError)
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder().decode
@@ -176,7 +176,7 @@ def with_declared_mark(declared: SensitiveNames, queue: str, called: str, payloa
     by_queue = _OWN_SENSITIVE.get(called) or declared.get(called)
     if by_queue is None or not payload.get("args"):
         return payload
-    if called == COMMAND_TASK and not (type(payload["args"]) is dict and "env" in payload["args"]):
+    if called == _COMMAND_TASK and not (type(payload["args"]) is dict and "env" in payload["args"]):
         return payload
     # A caller may choose another queue for a job, and masking too much is the safe error.
     meant = [by_queue[queue]] if queue in by_queue else by_queue.values()

@@ -190,6 +190,14 @@ class InTransaction(TestCase):
             client.put_job("ann", payload=four, schedule=hourly)
             assert divide.get_result(run_id).args == [2]
 
+    def test_result_has_its_sensitive_arguments(self):
+        with RecordingCluster() as cluster:
+            client = cluster.client()
+            call = client.job(divide.enqueue(2).id.split("-")[0]).payload
+            job = client.create(payload=call | {"sensitive": ["call"]})
+            assert client.job(job.job_id).payload["args"] == {"call": "***"}
+            assert divide.get_result(job.execution_id).args == [2]
+
     def test_django_tasks(self):
         with RecordingCluster() as cluster:
             result = divide.enqueue(2)
