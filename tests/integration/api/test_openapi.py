@@ -83,7 +83,7 @@ OWN_RULES = (
 )
 """Fields with rules beyond their schema: what it admits may still be refused for these. (`if-match`
 has a pattern, which Schemathesis does not heed at boundaries.)"""
-FRACTION = r"expected .*an integer.*, got (-?\d+[.e][\d.e+-]+|a number)"
+FRACTION = r"Expected `[^`]*\bint\b[^`]*`, got `float`"
 """To JSON Schema 5.0 is an integer; numbers here are strict."""
 BETWEEN_FIELDS = ("give either `version` or `execution_id`", "must be a version of the same app")
 BETWEEN_FIELDS += ("allowed only with `job`", "needs `queues`: a key for all queues")

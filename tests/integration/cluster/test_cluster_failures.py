@@ -364,7 +364,7 @@ async def test_invalid_configuration_exits_with_one_line_and_code_2(tmp_path: Pa
     broken.write_text(config.read_text().replace('name = "dev"\n', ""))
     code, output = await run_server(broken, "a")
     assert (code, output.count("\n")) == (2, 1)
-    assert "broken.toml: name: required key is missing" in output
+    assert "broken.toml: name: required field is missing" in output
 
     code, output = await run_server(tmp_path / "none.toml", "a")
     assert (code, output.count("\n")) == (2, 1)
