@@ -35,6 +35,8 @@ WORKERS_KNOWN_MS = 30_000
 """After this time a new leader has heard from every live worker, and has loaded the due jobs."""
 CONFIRM_MS = 60_000
 """How long a schedule must be unhealthy, so that a run that succeeds on a retry raises nothing."""
+MAX_MISSING_MS = 3_600_000
+"""How long a schedule that a rule names may be absent, as until the deploy that declares it."""
 DISK_MARGIN = 3
 """A multiple of `min_free_mib`. At 2, the archive begins to delete history to free space."""
 _HYSTERESIS_PCT = 5
@@ -51,6 +53,8 @@ class ConditionObserver:
         self._paused_ms = 0
         """When it last found the cluster paused."""
         self._unhealthy_since: dict[int, int] = {}
+        self._missing_since: dict[tuple[str, str], int] = {}
+        """By the names of a rule and of a schedule that it does not find."""
         self._faulty_since: dict[str, int] = {}
         """By queue, the last check before it had a fault that `_is_immediate`."""
         self._queues_checked_ms = 0
@@ -96,7 +100,33 @@ class ConditionObserver:
                     found[rule.definition.name][example.name] = example
                 await self._count(4 + len(rules))
         self._unhealthy_since = unhealthy_since
+        for rule, example in self._missing(rules):
+            found[rule.definition.name][example.name] = example
         return found
+
+    def _missing(
+        self, rules: Sequence[NotificationRule]
+    ) -> Iterator[tuple[NotificationRule, NotificationExample]]:
+        """Find the named schedules that do not exist. Their rules would otherwise be silent."""
+        now_ms = self._services.now_ms()
+        missing_since = self._missing_since
+        self._missing_since = {}
+        for rule in rules:
+            definition = rule.definition
+            for name in definition.condition.schedules:
+                job = self._services.state.named(name)
+                if name.endswith("*") or (job and watches(definition, job, job.options)):
+                    continue
+                key = (definition.name, name)
+                self._missing_since[key] = missing_since.get(key, now_ms)
+                missing_ms = now_ms - self._missing_since[key]
+                patience_ms = min(definition.condition.for_ms, MAX_MISSING_MS)
+                if missing_ms >= patience_ms or _is_reported(rule, name):
+                    message = (
+                        "No schedule has this name and passes the rule's filters. Compare the "
+                        "rule with `timeball schedule list`, and correct or delete it."
+                    )
+                    yield rule, NotificationExample(name=name, message=message)
 
     def _overdue(
         self, job: Job, rules: Sequence[NotificationRule], unhealthy_since: dict[int, int]

@@ -296,6 +296,26 @@ async def test_overdue_schedule_is_reported_with_its_cause_until_it_succeeds(his
 
 
 @virtual
+async def test_rule_reports_a_schedule_that_it_names_and_that_is_gone(history_nodes):
+    """A deploy that moves a scheduled task to another module renames its schedule."""
+    client = await history_nodes().ready()
+    names = ("backup", "paused", "later", "none-*")
+    await put(client, When("schedule_overdue", for_ms=10_000, schedules=names))
+    daily = {"queue": "mail", "schedule": Every(86_400_000)}
+    backup = await client.put_job("backup", **daily)
+    await client.pause_job((await client.put_job("paused", **daily)).job_id)
+    await client.cancel(backup.job_id)
+    assert await receive(client, 8) == []
+    await client.pause_job((await client.put_job("later", **daily)).job_id)
+    (firing,) = await receive(client, 10)
+    assert firing.title == "1 schedule is overdue: backup"
+    assert "No schedule has this name" in firing.examples[0].message
+    await client.put_job("backup", **daily)
+    (cleared,) = await receive(client)
+    assert (cleared.status, cleared.cleared) == ("cleared", ("backup",))
+
+
+@virtual
 async def test_more_overdue_schedules_than_a_rule_stores_are_counted(history_nodes, monkeypatch):
     monkeypatch.setattr(notifier, "MAX_SUBJECTS", 2)
     client = await history_nodes().ready()
