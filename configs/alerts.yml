@@ -11,6 +11,14 @@ groups:
         annotations:
           summary: "No node of {{ $labels.job }} is serving as the leader."
           description: "No jobs are accepted or delivered. Run timeball cluster against each node, and restore a majority of the nodes."
+      - alert: TimeballNotScraped
+        expr: absent(up{job=~"timeball.*"})
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No scrape job has a name that starts with timeball."
+          description: "No alert would report a node that is down. List the nodes in a job with such a name."
       - alert: TimeballNodeDown
         expr: up{job=~"timeball.*"} == 0
         for: 2m

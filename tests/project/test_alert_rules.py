@@ -94,6 +94,7 @@ ALL_DOWN = {**dict.fromkeys(HEALTHY), **everywhere("up", 0)}
 CASES = [
     Case({on("a", "timeball_raft_serving"): 0}, 1, "TimeballNoLeader"),
     Case(ALL_DOWN, 1, "TimeballNoLeader"),
+    Case(dict.fromkeys(HEALTHY), 5, "TimeballNotScraped"),
     Case(B_IS_DOWN, 2, "TimeballNodeDown", 'instance="b"'),
     at_node("TimeballPeerUnreachable", "timeball_raft_peers_connected", 1, 2),
     Case({on("b", "timeball_raft_members_without_vote"): 1}, 30, "TimeballMemberWithoutVote"),
@@ -167,6 +168,7 @@ def test_a_healthy_cluster_raises_no_alert(tmp_path):
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.firing)
 def test_each_fault_raises_only_its_own_alert_and_on_time(tmp_path, case):
     minute = 5 + case.after
-    labels = f'{{alertname="{case.firing}",job="timeball",{case.labels}}}'
+    job = "" if case.firing == "TimeballNotScraped" else 'job="timeball",'
+    labels = f'{{alertname="{case.firing}",{job}{case.labels}}}'
     expectations = [expect_firing(minute - 1), expect_firing(minute, labels)]
     promtool_test(tmp_path, input_series(case.changes, minute), expectations)
