@@ -312,7 +312,9 @@ async def test_api_key_needs_access_to_every_queue_of_a_workflow():
     for method, end in (("GET", ""), ("GET", "/graph"), ("POST", "/cancel"), ("POST", "/retry")):
         assert (await cluster.ask(partial, method, path + end)).status == 404
         assert (await cluster.ask(whole, method, path + end)).status == 200
-    assert (await cluster.ask(whole, "POST", "/v1/workflows", body)).status == 201
+    assert (await cluster.ask(whole, "POST", "/v1/workflows", body)).status == 200  # a repeat
+    other = body | {"name": "another workflow"}
+    assert (await cluster.ask(whole, "POST", "/v1/workflows", other)).status == 201
 
 
 @pytest.mark.parametrize("field", ["jobs", "steps"])
