@@ -152,6 +152,9 @@ class _Reader:
         self.crontab.warnings.append(f"{self._source}:{self._line}: {text}")
 
     def _set(self, name: str, value: str) -> None:
+        # Joined files have a byte order mark inside, which would make PATH another variable.
+        if not name.isprintable():
+            raise ValueError(f"the name {name!r} has an invisible character: retype it")
         if name == "CRON_TZ":
             self._time_zone = value
             self._time_zone_line = self._line

@@ -135,6 +135,7 @@ def test_a_user_column_decides_which_workers_may_run_the_job(schedule, jobs):
         ("@often a", ":2: '@often' is not one of"),
         ("@daily %input", ":2: the command must not be empty"),
         ("0\xa01 * * * a", ":2: the line has a no-break"),
+        ("\ufeffPATH=/opt/bin", ":2: the name '\\ufeffPATH' has an invisible character"),
         ("export A=b", ":2: a crontab sets variables without `export`"),
         ('A="b" # why', ":2: the value"),
         ("CRON_TZ=Mars\n@daily a\n@daily b", ":2: CRON_TZ: 'Mars' is not a known"),
