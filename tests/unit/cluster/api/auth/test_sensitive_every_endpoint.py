@@ -401,7 +401,9 @@ async def test_sensitive_argument_is_shown_only_where_it_was_asked_for(history_n
             responded |= has_data(endpoint, reply, bodies[-1])
             if endpoint.method == "GET":
                 bodies.append(await body_of(await nodes.ask(reader, *request, prefer=SHOWN)))
-                if leaks_in(await body_of(await nodes.ask(ADMIN, *request, prefer=SHOWN))):
+            if endpoint.method == "GET" and endpoint.id not in asked:
+                reply = await nodes.ask(ADMIN, *request, prefer=SHOWN)
+                if leaks_in(await body_of(reply)):
                     asked.add(endpoint.id)
         if found := leaks_in(b"\n".join(bodies)):
             leaks[endpoint.id] = found
