@@ -395,8 +395,7 @@ class DurableMethods(RequestMethods, NamedLimitMethods, TransactionMethods, HasD
             value_type: As in `Client.send_message`.
 
         Raises:
-            CheckpointError: The value would not arrive as it is or is too large, or the cluster is
-                too old for streams.
+            CheckpointError: The value would not arrive as it is or is too large.
         """
         self.start_durable().write(stream, value, value_type)
 

@@ -657,7 +657,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
     def _sensitive_names(self, args: dict[str, Any]) -> tuple[str, ...]:
         """Return the names to mask, but none for a call without arguments.
 
-        Its payload has no `args`. With `sensitive`, older servers would not take it for a task's.
+        Its payload has no `args`. Adding `sensitive` to it would change stored fingerprints.
         """
         return self.sensitive if args else ()
 

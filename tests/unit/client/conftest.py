@@ -87,6 +87,7 @@ class Peer:
             "/v1/executions/fail": self._accepted,
             "/v1/executions/release": self._accepted,
             "/v1/executions/start": self._accepted,
+            "/v1/store": _constant(Answer(200, {"cluster": "0" * 32, "now_ms": 0})),
         }
         self._scripted: dict[str, deque[Script]] = defaultdict(deque)
         self._runner: web.AppRunner | None = None

@@ -209,7 +209,10 @@ def test_worker_enforces_the_attempt_timeout_locally(kit) -> None:
 
         began = now()
         grant = kit.granted(kit.delivery(1, timeout_ms=5_000))
-        async with working(kit, handler, grant, concurrency=1) as (peer, worker):
+        async with working(kit, handler, grant, concurrency=1, hold_timeouts=False) as (
+            peer,
+            worker,
+        ):
             peer.usual[BEAT] = clipped
             await peer.until(lambda: len(peer.to(CLAIMS)) == 2)
             [(at, error)] = ended
