@@ -31,8 +31,8 @@ async def back_up(services: Services) -> str | None:
             _UNFINISHED.unlink()
         return (
             f"its data needs an upgrade, but writing {UPGRADE_BACKUP} first has failed: "
-            f"{error}. Fix that "
-            "and start again. Until then the data is unchanged, and the former release can open it"
+            f"{error}. Fix that and start again. Until then the data is unchanged, and the former "
+            "release can open it"
         )
     _log.info("wrote %s, at feature level %d", UPGRADE_BACKUP, services.state.level)
     return None

@@ -46,7 +46,7 @@ HEALTHY = {
     **everywhere("timeball_raft_snapshot_failures_total", 4),
     **everywhere("timeball_archive_degraded", 0),
     **everywhere("timeball_archive_gaps", 0),
-    **everywhere(DROPPED, 0, 'cause="disk"'),
+    **everywhere(DROPPED, 0, 'cause="size"'),
     **everywhere(LAST_BACKUP, 0),
     **everywhere("timeball_tls_reload_failing", 0),
     NODE_EXPIRY: 16 * DAY_S,
