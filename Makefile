@@ -327,7 +327,7 @@ screenshot: $(TOOLS)
 # Upgrades real nodes and workers of earlier releases, and runs the previous manual's samples.
 # It needs the git history.
 test-upgrade: $(TOOLS) core-0
-	$(SCRIPT) -P tests/compatibility/digests/upgrade.py
+	$(SCRIPT) -m compatibility.upgrades.scenarios
 	$(SCRIPT) -m compatibility.previous_samples $(BY_FILE) 2
 	$(SCRIPT) -m compatibility.suspended.runs downgrade
 	$(SCRIPT) -m compatibility.suspended.scripts

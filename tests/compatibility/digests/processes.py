@@ -23,6 +23,8 @@ COMMITS = {
     "0.23.0": "a7826fc2",
     "0.24.0": "0b9b7bf1",
 }
+PREVIOUS = list(COMMITS)[-1]
+"""The one release that this checkout runs beside."""
 
 
 def copy_from_git(release: str, directory: Path, *paths: str) -> None:

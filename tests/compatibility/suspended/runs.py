@@ -1,7 +1,7 @@
 """Suspends sample runs with one release, and resumes them with another.
 
     runs.py record RELEASE…    writes RELEASE.json, which `test_suspended_runs.py` resumes
-    runs.py downgrade          resumes what this checkout suspends with each recorded release
+    runs.py downgrade          resumes what this checkout suspends with the previous release
 
 Both need the git history. The samples use only what 0.16.0 had.
 """
@@ -16,7 +16,7 @@ from types import SimpleNamespace
 
 import msgspec
 
-from compatibility.digests.processes import extract, python
+from compatibility.digests.processes import PREVIOUS, extract, python
 from support.agents import frameworks
 from support.agents.model_server import OFFLINE, Call, ModelServer, Say
 from timeball.client import current_execution, current_sync_client, task
@@ -25,7 +25,7 @@ from timeball.client.messages import CheckpointWrite, Suspension
 from timeball.client.testing import RecordingCluster
 
 HERE = Path(__file__).parent
-RELEASES = "0.16.0", "0.19.4", "0.20.0", "0.21.0", "0.22.0", "0.23.0"
+RELEASES = "0.16.0", "0.19.4", "0.20.0", "0.21.0", "0.22.0", "0.23.0", "0.24.0"
 WORLD = SimpleNamespace(day=4, url="", effects=[])
 """What the samples read and change. Live data changes when `day` does."""
 
@@ -142,9 +142,8 @@ def main(*arguments):
         case ["downgrade"]:
             with tempfile.NamedTemporaryFile() as file:
                 _run_in(None, "suspend", file.name)
-                for release in RELEASES:
-                    _run_in(release, "resume", file.name)
-                    print(f"{release} has resumed {len(SAMPLES)} runs of this checkout")
+                _run_in(PREVIOUS, "resume", file.name)
+                print(f"{PREVIOUS} has resumed {len(SAMPLES)} runs of this checkout")
         case ["suspend", path]:
             lines = (f"{json.dumps(name)}: {json.dumps(suspend(name))}" for name in SAMPLES)
             Path(path).write_text("{\n" + ",\n".join(lines) + "\n}\n", "utf-8")

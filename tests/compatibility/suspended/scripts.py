@@ -11,12 +11,13 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
-from compatibility.digests.processes import extract, python
+from compatibility.digests.processes import PREVIOUS, extract, python
 from support.script_runs import SCRIPT, STARTS, TASKS, resume, suspend
 from timeball.client import SyncClient
 from timeball.cluster.dev.local_cluster import LocalCluster
 
-COMMITS = {"0.22.0": "c697f6c5", "0.23.0": "a7826fc2"}
+COMMITS = {"0.22.0": "c697f6c5", "0.23.0": "0.23.0", PREVIOUS: PREVIOUS}
+"""Their workers store the classes of a script differently. Only the last may come back."""
 OWN = "this checkout"
 
 
@@ -42,12 +43,12 @@ def check(directory: Path, url: str) -> None:
             assert not failed, f"{start} has not resumed {failed}"
             print(f"{start} has resumed {len(runs)} runs of {len(origins)} kinds of workers")
 
-        # After a rollback. Earlier releases resume only what was started in the same way.
-        for release, start in itertools.product(COMMITS, ("app.run", "timeball worker")):
+        # After a rollback.
+        for start in STARTS:
             [runs] = suspend(client, partial(work, OWN, start))
-            states = resume(client, partial(work, release, start), runs)
-            assert states == ["succeeded"] * len(TASKS), f"{start} of {release}: {states}"
-            print(f"{start} of {release} has resumed the runs of {OWN}")
+            states = resume(client, partial(work, PREVIOUS, start), runs)
+            assert states == ["succeeded"] * len(TASKS), f"{start} of {PREVIOUS}: {states}"
+            print(f"{start} of {PREVIOUS} has resumed the runs of {OWN}")
 
 
 async def main(directory: Path) -> None:
