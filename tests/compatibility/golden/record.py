@@ -22,14 +22,7 @@ from timeball.cluster.state.archived.dead_letters import letters_moved
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import ExecutionRecord, Job, JobRecord
-from timeball.cluster.state.schema import (
-    bulk,
-    durable,
-    feature_levels,
-    notifications,
-    operations,
-    streams,
-)
+from timeball.cluster.state.schema import bulk, durable, notifications, operations, streams
 from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
 from timeball.cluster.state.schema.audit import RESTORE, AuditNote, AuditRetention
 from timeball.cluster.state.schema.declarations import (
@@ -844,7 +837,7 @@ class Recorder:
         targets = [one for one in everything if one.table] or everything
         target = rng.choice(rng.choice([targets, targets, everything]))
         names = list(target.table.checkpoints) if target.table else []
-        if self.machine.level >= feature_levels.SEND_OR_START and rng.random() < 0.15:
+        if rng.random() < 0.15:
             rule = KeyRule(within_queue=rng.random() < 0.2, until_ended=True)
             key = target.job.idempotency_key or rng.choice("kl")
             job = msgspec.structs.replace(self.job(), idempotency_key=key, key_rule=rule)
@@ -886,21 +879,20 @@ class Recorder:
             {"message": rng.choice("xy"), **rng.choice([{}, deadline])},
             {"child": msgspec.structs.replace(self.job(), idempotency_key="", key_rule=None)},
         ]
-        if self.machine.level >= feature_levels.STREAMS and rng.random() < 0.4:
+        if rng.random() < 0.4:
             return durable.CheckpointWrite(*hold, "$streams", append=self.append())
-        if self.machine.level >= feature_levels.IDLE_LEASES and rng.random() < 0.15:
+        if rng.random() < 0.15:
             activity = rng.choice([*durable.Activity, durable.Activity.IDLE])
-            heeds = self.machine.level >= feature_levels.STILL_PAUSE and rng.random() < 0.5
+            heeds = rng.random() < 0.5
             return durable.CheckpointWrite(*hold, "$watch", activity=activity, heeds_pause=heeds)
-        if self.machine.level >= feature_levels.REQUESTS and rng.random() < 0.3:
+        if rng.random() < 0.3:
             request, (job, nominal_ms, _) = (
                 f"m{rng.randrange(20)}",
                 rng.choice(self.tokens or [hold]),
             )
             parts[0]["message"] = rng.choice(["$replied/", "$rejected/"]) + request
             parts[2]["message"] = rng.choice(["$close", f"$reply/{job}/{nominal_ms}/{request}"])
-        if self.machine.level >= feature_levels.SHARED_STREAMS:
-            parts[-1]["shared"] = rng.choice([(), (("s", "s"),), (("s", "t"), ("t", "s"))])
+        parts[-1]["shared"] = rng.choice([(), (("s", "s"),), (("s", "t"), ("t", "s"))])
         name = f"{rng.choice([0, *[int(kind)] * 9])}{rng.choice('abc')}"
         facts = {"call_hash": rng.choice([0, 2**47]), "drop": () if kind else self.unwanted()}
         return durable.CheckpointWrite(*hold, name, kind, **parts[kind], **facts)
@@ -944,10 +936,7 @@ class Recorder:
         if isinstance(operation, AdminOperation) and self.rng.random() < 0.1:
             wrapped = self.rng.choice([operation, operation, None])
             note = AuditNote(AuditRetention(600_000, 8_000), emits_event=True)
-            has_log = self.machine.level >= feature_levels.AUDIT_LOG
-            operation = Audited(
-                "ops", "someAction", "mail", "mail", wrapped, note if has_log else None
-            )
+            operation = Audited("ops", "someAction", "mail", "mail", wrapped, note)
         if not isinstance(operation, AdminOperation) or self.rng.random() < 0.7:
             return operation
         request_id = f"a{self.rng.randrange(60)}"
@@ -973,8 +962,6 @@ class Recorder:
             case 0 | 1 | 2 | 3 | 4:
                 jobs = [self.job() for _ in range(rng.randint(0, 4))]
                 request_id = rng.choice(["", f"r{rng.randrange(200)}"])
-                if self.machine.level < feature_levels.REQUEST_CHECKSUMS:
-                    return CreateJobs(request_id, jobs)
                 first_part = rng.choice(["", f"r{rng.randrange(200)}"])
                 return CreateJobs(request_id, jobs, rng.randrange(3), first_part)
             case 5 | 6 | 7 | 8 | 9:
@@ -985,9 +972,7 @@ class Recorder:
                 worker = f"w{rng.randrange(3)}"
                 offered = rng.choice([(), ("gpu", "linux"), ("gpu", "linux")])
                 request_id = rng.choice(["", f"c{rng.randrange(99)}"])
-                reserve = (
-                    self.machine.level >= feature_levels.RESERVED_LEASES and rng.random() < 0.5
-                )
+                reserve = rng.random() < 0.5
                 tasks = rng.choice([None, None, ("send",)]) if reserve else None
                 return Claim(worker, request_id, 5_000, named, offered, reserve, tasks)
             case 10 | 11:
@@ -1045,7 +1030,7 @@ class Recorder:
         key, seen_index = f"row{rng.randrange(40)}", rng.choice([0, index - 1, index - 1, index])
         if rng.random() < 0.4:
             return ReleaseRows([key, *self.some(self.machine.row_receipts.held, 3)])
-        if self.machine.level >= feature_levels.OUTBOX_SCHEDULES and rng.random() < 0.4:
+        if rng.random() < 0.4:
             job = NewJob("mail", blob(rng, 0, 20), self.now_ms + 1_000, timetable=TIMETABLES[0])
             change = NamedChange("mail.ann", "mail", rng.choice([None, (0, 0), (4096, 1)]))
             return SendRow(key, index - 1, rng.choice([job, job, None]), schedule=change)
@@ -1162,14 +1147,12 @@ class Recorder:
             rng.choice([-1, 0, 1]),
             rng.choice([None, RateLimit(0, 0, 0), RateLimit(5, 1_000, rng.choice([0, 3, 5]))]),
         )
-        if self.machine.level >= feature_levels.ARCHIVE_LIMITS:
-            keep_ms, max_bytes = rng.choice([-1, 0, 60_000]), rng.choice([-1, 0, 1_000_000])
-            change = msgspec.structs.replace(
-                change, archive_keep_ms=keep_ms, archive_max_bytes=max_bytes
-            )
-        if self.machine.level >= feature_levels.QUEUE_QUOTAS:
-            jobs, size = rng.choice([-1, 0, 0, 20]), rng.choice([-1, 0, 0, 30_000])
-            change = msgspec.structs.replace(change, max_pending=jobs, max_bytes=size)
+        keep_ms, max_bytes = rng.choice([-1, 0, 60_000]), rng.choice([-1, 0, 1_000_000])
+        change = msgspec.structs.replace(
+            change, archive_keep_ms=keep_ms, archive_max_bytes=max_bytes
+        )
+        jobs, size = rng.choice([-1, 0, 0, 20]), rng.choice([-1, 0, 0, 30_000])
+        change = msgspec.structs.replace(change, max_pending=jobs, max_bytes=size)
         version = rng.choice([-1, -1, 0, self.machine.counters.configured])
         return ConfigureQueue(rng.choice(["é", "é", "mail", "none yet"]), version, change)
 
@@ -1181,11 +1164,11 @@ class Recorder:
         if not recurring:
             return PutJob("nightly", self.job())
         job = rng.choice(recurring if rng.random() < 0.9 else jobs)
-        if self.machine.level >= feature_levels.EXACT_SKIPS and rng.random() < 0.2:
+        if rng.random() < 0.2:
             job = rng.choice([one for one in recurring if one.timetable_advances] or recurring)
             seen = (job.version, job.planned_ms, rng.choice([0, 0, 1]))
             return rng.choice([operations.SkipNext(job.id, seen), operations.Unskip(job.id)])
-        if self.machine.level >= feature_levels.SKIP_NEXT and rng.random() < 0.3:
+        if rng.random() < 0.3:
             job = rng.choice([one for one in recurring if one.timetable_advances] or [job])
             later = operations.Adjustment(job.id, job.version, job.planned_ms, job.planned_ms + 50)
             return rng.choice(
@@ -1234,7 +1217,7 @@ class Recorder:
 
     def job(self) -> NewJob:
         rng = self.rng
-        if self.machine.level >= feature_levels.DEBOUNCE and rng.random() < 0.2:
+        if rng.random() < 0.2:
             options = Options(debounce=Debounce(b"digest", 2_000, rng.choice([0, 5_000])))
             key = rng.choice(["", f"d{rng.randrange(25)}"])
             return NewJob("mail", blob(rng, 0, 20), idempotency_key=key, options=options)
@@ -1292,19 +1275,12 @@ class Recorder:
             non_retryable=rng.random() < 0.1,
             backtrace=rng.choice(["", "", "line 1\nline 2", "é" * 9_000]),
             output=self.output(),
-            timed_out=(
-                timed_out := self.machine.level >= feature_levels.REPORTED_TIMEOUTS
-                and rng.random() < 0.3
-            ),
+            timed_out=(timed_out := rng.random() < 0.3),
             running=timed_out and rng.random() < 0.5,
         )
 
     def output(self) -> bytes:
-        return (
-            blob(self.rng, 0, 0, 30, 9_000)
-            if self.machine.level >= feature_levels.ATTEMPT_OUTPUT
-            else b""
-        )
+        return blob(self.rng, 0, 0, 30, 9_000)
 
     def advances(self) -> Iterator[Advance]:
         for job in self.some(upto(self.machine.timetables, self.now_ms + 5_000), 3):

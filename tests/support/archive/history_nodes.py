@@ -27,8 +27,7 @@ class HistoryNodes(ArchiveNodes):
         await self.start()
         await self.wait(
             lambda: all(
-                n.group.state.level >= feature_levels.ARCHIVED_DEAD_LETTERS
-                for n in self.nodes.values()
+                n.group.state.level >= feature_levels.SERVED_LEVEL for n in self.nodes.values()
             )
         )
         return self.client()

@@ -32,7 +32,7 @@ async def test_queue_archive_limits_can_be_set_applied_and_reset():
 
 def test_queue_archive_limits_survive_a_snapshot(log):
     operation = ConfigureQueue("mail", -1, QueueChange(archive_keep_ms=5_000))
-    log.apply(RaiseLevel(1, feature_levels.ARCHIVE_LIMITS))
+    log.apply(RaiseLevel(1, feature_levels.SUPPORTED_LEVEL))
     log.apply(operation)
     copy = StateMachine()
     copy.load(log.machine.dump())
@@ -40,7 +40,7 @@ def test_queue_archive_limits_survive_a_snapshot(log):
 
 
 def test_receipt_without_archive_limits_keeps_the_older_stored_format(log):
-    log.apply(RaiseLevel(1, feature_levels.ARCHIVE_LIMITS - 1))
+    log.apply(RaiseLevel(1, 3))
     pause = ConfigureQueue("mail", -1, QueueChange("paused"))
     (recorded,) = log.apply(Idempotent(request_id="r", fingerprint=b"f", operation=pause))
     assert msgspec.msgpack.decode(msgspec.structs.astuple(recorded)[1])[2] == ["paused", 0, 0, None]

@@ -2,7 +2,6 @@
 
 from support.auth_nodes import ADMIN
 from support.raft_harness import virtual
-from timeball.cluster.state.schema import feature_levels
 
 MAIL, OTHER = {"queue": "mail"}, {"queue": "other"}
 HOURLY = MAIL | {"schedule": {"type": "every", "interval_ms": 3_600_000}}
@@ -12,7 +11,7 @@ HOURLY = MAIL | {"schedule": {"type": "every", "interval_ms": 3_600_000}}
 async def test_a_refusal_for_the_byte_quota_names_the_queue(history_nodes):
     nodes = history_nodes()
     await nodes.ready()
-    await nodes.wait(lambda: nodes.nodes["a"].group.state.level >= feature_levels.QUEUE_QUOTAS)
+    await nodes.serving()
     dead = await nodes.run(10, error="Boom")
     recurring = await nodes.admin("POST", "/v1/jobs", HOURLY)
     await nodes.admin("POST", "/v1/jobs", OTHER)

@@ -10,7 +10,6 @@ from timeball.cluster.dispatch.recurring.catchup import plan
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import ExecutionState, JobState, limits_of, payload_of
-from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import Every, KeyRule, Options, Timetable
 from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
 from timeball.cluster.state.schema.operations import (
@@ -32,7 +31,7 @@ class Letters(DeadLetterArchive):
     def __init__(self, log):
         super().__init__(log.machine)
         self.log = log
-        log.apply(RaiseLevel(log.machine.level, feature_levels.ARCHIVED_DEAD_LETTERS))
+        log.apply(RaiseLevel(log.machine.level, 4))  # the first with archived dead letters
 
     def kill(self, hold, **limits):
         """Let an execution die and leave memory."""

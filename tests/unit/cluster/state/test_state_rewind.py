@@ -325,7 +325,7 @@ def test_time_repair_does_not_reopen_a_replaced_or_cancelled_schedule(log):
 
 @pytest.mark.parametrize("keep", [0, 1_000])
 def test_time_repair_does_not_reopen_a_schedule_that_its_own_run_has_deleted(log, keep):
-    log.apply(RaiseLevel(1, feature_levels.SPARED_RUNS))
+    log.apply(RaiseLevel(1, feature_levels.SUPPORTED_LEVEL))
     log.settings(keep_finished=keep)
     schedule = Schedule(log, name="report")
     hold = schedule.job.id, schedule.job.planned_ms
@@ -350,7 +350,7 @@ def test_snapshot_loads_after_a_time_repair_has_given_a_name_back_to_an_older_sc
 
 
 def test_time_repair_takes_a_run_that_missed_its_deadline_off_the_count_of_cancelled_runs(log):
-    log.apply(RaiseLevel(1, feature_levels.DEADLINES))
+    log.apply(RaiseLevel(1, feature_levels.SUPPORTED_LEVEL))
     schedule = Schedule(log)
     log.apply(UpdateJob(schedule.job.id, 0, Change(deadline_ms=1_000)))
     jump(log, 90_000)
@@ -385,7 +385,7 @@ def test_time_repair_leaves_a_schedule_beyond_the_clock_jump_unchanged(log):
 
 
 def test_time_repair_gives_back_a_skip_that_the_clock_jump_used(log):
-    log.apply(RaiseLevel(1, feature_levels.SKIP_NEXT))
+    log.apply(RaiseLevel(1, feature_levels.SUPPORTED_LEVEL))
     schedule = Schedule(log, catch_up="none")
     log.apply(SkipNext(schedule.job.id))
     jump(log)
@@ -401,7 +401,7 @@ def test_time_repair_restores_a_pause_that_the_clock_jump_ended(log, by_hand, ra
         if due := catchup.adjustment(schedule.job, max(log.now_ms, log.machine.log_time_ms)):
             log.apply(AdjustTimetables([due]))
 
-    log.apply(RaiseLevel(1, feature_levels.TIMED_PAUSES))
+    log.apply(RaiseLevel(1, feature_levels.SUPPORTED_LEVEL))
     schedule = Schedule(log, catch_up="none")
     log.apply(PauseJob(schedule.job.id, "holiday", log.now_ms + 3 * MINUTE_MS))
     jump(log)
