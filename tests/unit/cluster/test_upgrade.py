@@ -5,6 +5,8 @@ Patched tables simulate the next release, which has one more operation, of level
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, get_args
 
@@ -18,8 +20,8 @@ from timeball.cluster.raft.errors import LevelTooLow
 from timeball.cluster.raft.interface import PeerStatus
 from timeball.cluster.state import machine as machine_module
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema import operations
-from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SUPPORTED_LEVEL
+from timeball.cluster.state.schema import feature_levels, operations
+from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SERVED_LEVEL, SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
     AnyOperation,
     CreateJobs,
@@ -31,6 +33,7 @@ from timeball.cluster.state.schema.operations import (
 from timeball.cluster.state.snapshot.format import Header
 from timeball.cluster.state.snapshot.loader import LevelTooHigh
 
+CLUSTER = Path(__file__).parents[3] / "cluster"
 NOW_MS = 1_764_480_000_000
 
 
@@ -72,6 +75,23 @@ def test_each_operation_has_a_feature_level_a_handler_and_a_unique_tag():
     assert max(kind.LEVEL for kind in kinds) <= SUPPORTED_LEVEL, (
         "each release can apply all its operations"
     )
+
+
+def test_only_the_state_and_the_restore_know_levels_that_are_not_served():
+    levels = {name: value for name, value in vars(feature_levels).items() if name.isupper()}
+    passed = {
+        name
+        for name, level in levels.items()
+        if name not in ("FIRST_LEVEL", "SERVED_LEVEL", "SERVED_RELEASE") and level <= SERVED_LEVEL
+    }
+    found = {kind.__name__ for kind in get_args(AnyOperation) if 1 < kind.LEVEL <= SERVED_LEVEL}
+    for path in CLUSTER.rglob("*.py"):
+        if path.is_relative_to(CLUSTER / "state") or path == CLUSTER / "backup/restore.py":
+            continue
+        text = path.read_text("utf-8")
+        for used in re.findall(r"feature_levels(\.\w+| import \([^)]*| import .*)", text):
+            found |= {f"{path.name}: {name}" for name in re.findall(r"\w+", used) if name in passed}
+    assert not found
 
 
 @pytest.mark.usefixtures("next_release")
