@@ -106,8 +106,8 @@ RULES = (
     Mutant(
         "ready-among-too-old-members",
         "A follower is not ready below the previous release's level.",
-        "cluster/api/endpoints/health.py::get_readiness",
-        " or services.state.level < SERVED_LEVEL",
+        "cluster/server/group.py::RaftGroup.ready",
+        " or self.state.level < SERVED_LEVEL",
         "",
         ["test_follower_among_too_old_nodes_is_not_ready_and_can_go_back"],
     ),

@@ -124,11 +124,14 @@ async def test_old_data_is_not_upgraded_while_the_deciding_member_is_absent():
 
 
 @virtual
-async def test_follower_among_too_old_nodes_is_not_ready_and_can_go_back():
+async def test_follower_among_too_old_nodes_is_not_ready_and_can_go_back(caplog):
     nodes = await old_cluster()
     await make_leader(nodes, "b")
     await upgrade_nodes(nodes, "a")
-    await asyncio.sleep(15)
+    await asyncio.sleep(1)
+    caplog.clear()
+    await asyncio.sleep(25)
+    assert ADVICE in caplog.text
     reply = await nodes.ask(ADMIN, "GET", "/readyz", node="a")
     assert reply.status == 503
     assert ADVICE in reply.body["detail"]
