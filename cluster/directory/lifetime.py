@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from timeball._system import local_sockets, locks, loops
-from timeball.client.runtime.directory_layout import STOP_SOCKET, USERS_LOCK
+from timeball.client.runtime.directory_layout import USERS_LOCK
 from timeball.cluster.raft.errors import Misconfigured
 from timeball.cluster.server.planned_restart import HEARTBEAT_WAIT_MS
 
@@ -52,7 +52,12 @@ def listen(name: str) -> socket.socket:
 class Lifetime:
     """Watches for the reasons to end. While the node has users, it causes no wakeups."""
 
-    def __init__(self, stop: Callable[[float], None], is_draining: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        stop: Callable[[float], None],
+        is_draining: Callable[[], bool],
+        successors: socket.socket,
+    ) -> None:
         """`stop` is `Node.request_stop`. `is_draining` says whether a stopping worker has a job."""
         self._stop = stop
         self._is_draining = is_draining
@@ -60,7 +65,7 @@ class Lifetime:
         self._loop = asyncio.get_running_loop()
         self._signalled = threading.Event()
         # A successor connects here. Unlike a process id, a socket is valid in every container.
-        self._successors = listen(STOP_SOCKET)
+        self._successors = successors
         self._ignore_successors = local_sockets.on_connection(
             self._successors, partial(self._end, "another node takes over", _HANDOVER_S)
         )

@@ -26,7 +26,7 @@ from timeball.cluster.archive.links import Location, ProcessLink
 from timeball.cluster.backup.own_copies import UPGRADE_BACKUP
 from timeball.cluster.config import ConfigError, Settings
 from timeball.cluster.config.directory import directory_settings
-from timeball.cluster.directory.lifetime import Lifetime, listen
+from timeball.cluster.directory.lifetime import Lifetime
 from timeball.cluster.directory.log_file import log_to_file
 from timeball.cluster.directory.start_progress import StartProgress
 from timeball.cluster.directory.takeover import HeldDisk, taking_over
@@ -109,7 +109,8 @@ async def _run(
         try:
             await node.start()
             await _wait_until_started(group, disk.progress)
-            Lifetime(node.request_stop, group.dispatcher.has_lease_of_stopping_worker)
+            is_draining = group.dispatcher.has_lease_of_stopping_worker
+            Lifetime(node.request_stop, is_draining, successors=disk.listen(STOP_SOCKET))
             # Clients take a connection as the sign that the node serves, so the name comes last.
             files.replace(_UNPUBLISHED, SOCKET)
             started()
@@ -161,7 +162,7 @@ def _build(
         timers=timers,
         archive=Location(ProcessLink(archive), settings.data_dir(DATA) / DIRECTORY),
         memory=memory,
-        private=listen(_UNPUBLISHED),
+        private=disk.listen(_UNPUBLISHED),
     )
 
 

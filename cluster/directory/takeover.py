@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import socket
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -11,7 +12,7 @@ from pathlib import Path
 
 from timeball._system import local_sockets
 from timeball.client.runtime.directory_layout import BACKUPS, DATA, STOP_SOCKET
-from timeball.cluster.directory import node_lock
+from timeball.cluster.directory import lifetime, node_lock
 from timeball.cluster.directory.start_progress import StartProgress
 from timeball.cluster.directory.stopped import prepare_start, read_grown
 from timeball.cluster.monitoring import build_info
@@ -43,6 +44,10 @@ class HeldDisk(RealDisk):
     def lock(self, directory: Path, waiting: Callable[[], None] = lambda: None) -> Lock:  # noqa: ARG002
         # `taking_over` holds the lock already, and a second one would be refused.
         return ExitStack()
+
+    def listen(self, name: str) -> socket.socket:
+        """Listen on a socket of the directory, even if the disk is full."""
+        return self._locks[Path(DATA)].create_file(lambda: lifetime.listen(name))
 
     def confirm_locks(self) -> None:
         """The lock notices a deletion within seconds, but a program may go on at once."""

@@ -36,11 +36,12 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from timeball._system import files, local_sockets, locks
 
 _log = logging.getLogger(__name__)
+_T = TypeVar("_T")
 
 LIST_EVERY_S = 2.0
 """How often the holder lists the directory."""
@@ -110,10 +111,10 @@ class DataLock:
         self._listed_at = (float("-inf"), 0.0)
         """Both clocks: the monotonic one stands still while the machine sleeps."""
         with ExitStack() as resources:
-            lock = self._open_locked(_LOCK_FILE, resources)
+            self._lock = self._open_locked(_LOCK_FILE, resources)
             token = os.urandom(8).hex()
             self._own = _Record(
-                lock_scope=_lock_scope(directory / _LOCK_FILE, lock),
+                lock_scope=_lock_scope(directory / _LOCK_FILE, self._lock),
                 socket_scope=_bind_socket(token, resources),
                 token=token,
                 pid=str(os.getpid()),
@@ -121,7 +122,7 @@ class DataLock:
             )
             self._remove_ended(self._list())  # first, in case the disk has no room for more files
             resources.callback(self._release)
-            self._create_record(lock, resources)
+            self.create_file(lambda: self._open_locked(self._own.name, resources))
             self._take_over(waiting)
             answering = threading.Thread(target=self._answer, name="data-lock", daemon=True)
             answering.start()
@@ -141,6 +142,21 @@ class DataLock:
                 (self._directory / self._own.name).stat()
                 return
 
+    def create_file(self, create: Callable[[], _T]) -> _T:
+        """Call a function that creates an empty file. On a full disk, it gets the spare space."""
+        try:
+            return create()
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            files.truncate(self._lock, 1)
+            return create()
+        finally:
+            # One block at a time, because a full XFS refuses the whole of a larger write.
+            with suppress(OSError):
+                for offset in range(os.fstat(self._lock).st_size, SPARE_BYTES, _BLOCK_BYTES):
+                    files.pwrite(self._lock, bytes(_BLOCK_BYTES), offset)
+
     def close(self) -> None:
         self._closed.set()
         self._resources.close()
@@ -154,20 +170,6 @@ class DataLock:
         with suppress(OSError):
             files.pwrite(descriptor, b"\n", 0)
         return descriptor
-
-    def _create_record(self, lock: int, resources: ExitStack) -> None:
-        try:
-            self._open_locked(self._own.name, resources)
-        except OSError as error:
-            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
-                raise
-            files.truncate(lock, 1)
-            self._open_locked(self._own.name, resources)
-        finally:
-            # One block at a time, because a full XFS refuses the whole of a larger write.
-            with suppress(OSError):
-                for offset in range(os.fstat(lock).st_size, SPARE_BYTES, _BLOCK_BYTES):
-                    files.pwrite(lock, bytes(_BLOCK_BYTES), offset)
 
     def _release(self) -> None:
         with suppress(OSError):  # the next process finds that this one has ended

@@ -11,9 +11,11 @@ from contextlib import suppress
 import pytest
 
 from support.api_keys import APP, READER
+from support.directories import payloads, processes_in, until
 from support.real_clusters import RealCluster
+from timeball.client import SyncClient
+from timeball.client.runtime.directory_layout import SETTINGS
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
 SIZE = 320 * 2**20
 """`mkfs.xfs` makes nothing much smaller."""
 
@@ -63,6 +65,7 @@ async def wait_until_it_responds(cluster):
             await asyncio.sleep(0.05)
 
 
+@pytest.mark.asyncio(loop_scope="session")
 @pytest.mark.timeout(240)
 async def test_node_restarts_on_a_full_disk_and_recovers_when_space_is_freed(tmp_path, disk):
     process = {"data_dir": "{node}/data", "min_free_mib": 4}
@@ -81,3 +84,17 @@ async def test_node_restarts_on_a_full_disk_and_recovers_when_space_is_freed(tmp
         await cluster.wait_ready()
         await client.create()
         assert (await client.job(job.job_id)).payload == "kept"
+
+
+@pytest.mark.timeout(240)
+def test_directory_is_read_on_a_full_disk(disk):
+    store = disk / "jobs"
+    store.mkdir()
+    (store / SETTINGS).write_text("[process]\nmin_free_mib = 4\n")
+    with SyncClient(f"dir:{store}") as client:
+        client.create(payload="kept")
+    for _ in range(2):
+        until(lambda: not processes_in(store))
+        fill(disk)
+        assert payloads(f"dir:{store}") == ["kept"]
+    until(lambda: not processes_in(store))
