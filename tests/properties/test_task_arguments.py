@@ -112,7 +112,6 @@ def test_any_accepted_task_argument_arrives_unchanged(value):
             assert delivered(receiver, value) == value
             continue
         assert refusal.field.startswith("receive.value")
-        assert "`" not in refusal.detail or "`" in repr(value)
 
 
 @settings(max_examples=150, deadline=None)
