@@ -26,7 +26,7 @@ import msgspec
 from timeball.client.messages.base import Answer
 
 # `messages` imports this module with `*`, which would make the rest of the format public.
-__all__ = ["BackupConfirmed", "BackupInfo"]
+__all__ = ["BackupConfirmed", "BackupInfo", "BackupStore"]
 
 BACKUP_MEDIA_TYPE = "application/octet-stream"
 MAGIC = b"TBBACKUP"
