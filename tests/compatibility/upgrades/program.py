@@ -17,7 +17,7 @@ from timeball.client import Client, current_execution, task
 
 CODE = Path(timeball.__file__).parents[1].name
 """The release, if it was extracted; see `Programs`."""
-PAUSE_S = 0.05
+PAUSE_S = 0.1
 cancelled, edited, paused, finished = schedules_app.TASKS
 
 

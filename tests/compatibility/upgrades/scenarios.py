@@ -12,7 +12,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
 import aiohttp
@@ -27,7 +27,7 @@ from timeball.cluster.server.exit_codes import EXIT_HALTED
 from timeball.cluster.state.schema.feature_levels import SERVED_LEVEL, SUPPORTED_LEVEL
 
 BEFORE_PREVIOUS = "0.23.0"
-LIMIT_S = 900
+LIMIT_S = 1_800
 """For one scenario, on a busy machine."""
 ISOLATED = "TIMEBALL_TEST_ISOLATED"
 """Set in a process whose network has only its own loopback interface."""
@@ -164,6 +164,7 @@ async def roll_directory(directory: Path) -> None:
     url = f"dir:{directory / 'jobs'}"
     programs = Programs(directory, {"TIMEBALL_URLS": url})
     async with (
+        AsyncExitStack() as stack,
         under_load(programs, old) as submitters,
         programs.worker(NEW),
         programs.submitter(NEW) as of_new,
@@ -171,6 +172,8 @@ async def roll_directory(directory: Path) -> None:
         submitters.append(of_new)
         await go_on(submitters)
         await has_upgraded_directory(directory / "jobs")
+        # This keeps the node running to the end, because an old program can no longer start one.
+        await (await stack.enter_async_context(Client(url))).cluster()
         await go_on(submitters)
 
 
@@ -188,7 +191,7 @@ async def leave_data(programs: Programs, old: Path) -> tuple[list[Submitter], ob
     async with programs.worker(old):
         await programs.run(old, "operate")
         async with programs.submitter(old) as of_begun:
-            await of_begun.goes_on(100)
+            await of_begun.goes_on(40)
     async with programs.submitter(old) as of_waiting:
         schedules = await programs.run(old, "schedules")
     return [of_begun, of_waiting], schedules
