@@ -162,8 +162,8 @@ RULES = (
         "ready-with-log-time-ahead",
         "A node is not ready while log time is ahead.",
         f"{GROUP}::RaftGroup.ready",
-        "if self.log_time.problem is not None:",
-        "if False:",
+        "self.log_time.problem is not None or ",
+        "",
         ["test_log_time_ahead_is_reported_and_repaired"],
     ),
     Mutant(
