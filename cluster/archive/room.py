@@ -28,6 +28,8 @@ def refuses(archive: Archive, operation: operations.Operation) -> bool:
         return False
     while isinstance(operation, _WRAPPERS) and operation.operation is not None:
         operation = operation.operation
+    if isinstance(operation, operations.UploadGraph):
+        return operation.follows is None  # else it is part of an accepted job's completion
     return not isinstance(operation, _REMEDIES)
 
 
