@@ -7,7 +7,7 @@ import pytest
 
 from support.archive.nodes import DAY_MS, ArchiveNodes
 from support.raft_harness import virtual
-from timeball.client import Retry
+from timeball.client import Retry, Success
 from timeball.client.errors import Overloaded
 from timeball.client.messages import NewStep
 from timeball.cluster.archive.commands import Failure
@@ -171,6 +171,22 @@ async def test_new_jobs_are_refused_before_promised_records_fill_the_archive(his
     await client.create(queue="mail")
 
 
+@virtual
+async def test_a_full_archive_takes_many_steps_from_an_accepted_job_but_no_workflow(history_nodes):
+    nodes = history_nodes(keep=0, archive=SMALL)
+    await (await nodes.ready()).create(queue="accepted")
+    await fill(nodes, "Boom", "mail")
+    client = nodes.client(timeout_ms=500)
+    # They exceed one entry, so they are uploaded as a draft.
+    steps = {f"s{n}": NewStep(queue="next", payload="x" * 1_000) for n in range(500)}
+    with pytest.raises(Overloaded, match="archive of node a is full"):
+        await client.create_workflow(steps)
+
+    (lease,) = (await client.claim(worker="w", queue="accepted", wait_ms=1_000)).executions
+    await client.complete([Success(lease.execution_id, lease.token, steps=steps)])
+    assert await nodes.finish(queue="next")
+
+
 @pytest.mark.parametrize(
     ("error", "limits"),
     [
@@ -205,6 +221,27 @@ async def test_without_an_archive_memory_keeps_dead_letters_until_it_refuses_job
     assert len(nodes.nodes["a"].group.state.workflows.failed.by_id) == 4
     await client.purge(ids[:20])
     await client.create(queue="mail")
+
+
+@virtual
+async def test_a_refusal_names_the_remedy_for_failed_workflows_that_fill_memory(history_nodes):
+    nodes = history_nodes(archive="enabled = false", limits=f"max_state_bytes = {2 * MIB}\n")
+    await nodes.ready()
+    client = nodes.client(timeout_ms=500)
+    steps = {
+        "a": NewStep(queue="mail", retry=Retry(1)),
+        "b": NewStep(queue="mail", payload="x" * 50_000, after=["a"]),
+    }
+
+    async def fail_many():
+        for _ in range(100):
+            await client.create_workflow(steps)
+            await nodes.finish(error="Boom")
+
+    with pytest.raises(Overloaded, match="erase failed workflows"):
+        await fail_many()
+    await client.erase_jobs(queue="mail")
+    await client.create_workflow(steps)
 
 
 @virtual
