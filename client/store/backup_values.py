@@ -6,6 +6,7 @@ the objects: for each store a `STORE` frame, and then `OBJECT` frames.
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -78,6 +79,7 @@ def local_store(wanted: BackupStore) -> Store | None:
     A bucket is never found by its name, which lacks the endpoint and the credentials.
     """
     path = Path(wanted.name.removeprefix("file://"))
-    if wanted.ids and all((path / "id" / one).is_file() for one in wanted.ids):
+    # It may be another user's, at which `Path.is_file` raises before Python 3.14.
+    if wanted.ids and all(os.path.isfile(path / "id" / one) for one in wanted.ids):
         return Store(str(path))
     return None

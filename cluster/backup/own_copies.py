@@ -5,6 +5,7 @@ None is deleted for an erase, because each may be the only way back. The erase n
 
 from __future__ import annotations
 
+import glob
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -37,9 +38,10 @@ def own_copies(data: Path, *, has_archive: bool) -> list[str]:
     paths = [staged_path(data), data / DIRECTORY / DAMAGED_NAME]
     if not has_archive:
         paths.append(data / DIRECTORY / FILE_NAME)
-    for home in homes:
+    for backups in [home / BACKUPS for home in homes]:
         for pattern in _PATTERNS:
-            paths += sorted((home / BACKUPS).glob(pattern))
+            # It may be another user's, at which `Path.glob` raises before Python 3.13.
+            paths += [backups / name for name in sorted(glob.glob(pattern, root_dir=backups))]
     return [str(path) for path in paths if os.path.exists(path)]
 
 
