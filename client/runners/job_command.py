@@ -138,9 +138,9 @@ class JobCommandRunner(CommandExecutor):
         masker = Masker(["env"], {"env": secret_variables(job.env)})
         context.notes[MASKER_NOTE] = masker
         result = await self._supervise(self._start(job, delivery), context)
-        # The result of a cron schedule's run is only shown. Any other may be the input of a job.
-        is_only_shown = bool(delivery.time_zone) and delivery.step is None
-        return masker.mask_data(result) if is_only_shown else result
+        # The result of a step or a child is the input of another job. Any other is only shown.
+        is_input = delivery.step is not None or delivery.durable is not None
+        return result if is_input else masker.mask_data(result)
 
     def _start(self, job: Command, delivery: Delivery) -> ProcessGroup:
         # Tags only route a job, and its sender may leave them out. So the user is checked here too.

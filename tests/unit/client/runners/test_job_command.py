@@ -13,7 +13,7 @@ from support.auth_nodes import AuthNodes
 from support.raft_harness import virtual
 from timeball.client import ExecutionContext, Worker
 from timeball.client.cli import main
-from timeball.client.messages import STORED_KEY, STORED_MARK, Delivery
+from timeball.client.messages import STORED_KEY, STORED_MARK, Delivery, Durable
 from timeball.client.runners import job_command, process_group
 from timeball.client.runners.command import CommandTimedOut
 from timeball.client.runners.job_command import Command, CommandNotStarted, JobCommandRunner
@@ -40,8 +40,9 @@ async def test_a_command_gets_the_environment_of_cron_and_none_of_the_workers(mo
 
 async def test_job_sets_shell_home_variables_and_stdin_but_not_its_user_name(tmp_path):
     env = {"SHELL": "/bin/bash", "HOME": str(tmp_path), "A": "$B c", "LOGNAME": "other"}
-    command = Command('echo "$0 $PWD $A $LOGNAME"; cat', ME.pw_name, env, "größe\n")
-    assert await run(command) == f"/bin/bash {tmp_path} $B c {ME.pw_name}\ngröße"
+    text = """test "$A" = '$B c' && echo "$0 $PWD $LOGNAME" && cat"""
+    command = Command(text, ME.pw_name, env, "größe\n")
+    assert await run(command) == f"/bin/bash {tmp_path} {ME.pw_name}\ngröße"
 
 
 @pytest.mark.parametrize(
@@ -159,4 +160,7 @@ async def test_variables_are_masked_in_a_result_that_no_job_takes():
     delivery = Delivery("7-1", "7", "cron", 1, 1, 1, 1, 1, 10_000, 0, "key", command.payload())
     of_schedule = msgspec.structs.replace(delivery, time_zone="UTC")
     assert await JobCommandRunner()(ExecutionContext(of_schedule)) == "/bin/sh ***"
-    assert await run(command) == "/bin/sh hunter2"
+    # A rerun of an imported job has no time zone, and neither has a schedule with `every`.
+    assert await run(command) == "/bin/sh ***"
+    of_parent = msgspec.structs.replace(delivery, durable=Durable(0, []))
+    assert await JobCommandRunner()(ExecutionContext(of_parent)) == "/bin/sh hunter2"
