@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from timeball.client.definitions.headers import is_call
 from timeball.client.definitions.sensitive import (
     MASK,
     Masker,
@@ -114,7 +115,7 @@ def after_edit(old: Any, new: Any, fields: Mapping[str, Any]) -> tuple[Any, tupl
     tags = tuple(fields.get("tags", ()))
     if not names_in(old):
         return new, tags
-    if isinstance(new, dict) and new.get("task") == old.get("task") and new.get("args"):
+    if is_call(old) and is_call(new) and new.get("args"):
         # A caller that builds the new call by hand seldom repeats the list of sensitive names.
         kept = {name for name in names_in(old) if not name.startswith("$")}
         if not kept <= names_in(new):

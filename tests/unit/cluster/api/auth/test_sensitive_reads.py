@@ -1,5 +1,7 @@
 """Who gets a job's sensitive arguments, and what an edit keeps of them."""
 
+from functools import partial
+
 import pytest
 
 from support.auth_nodes import ADMIN, HOURLY, AuthNodes
@@ -84,6 +86,44 @@ async def test_masked_value_is_not_written_back():
         with pytest.raises(InvalidRequest, match="is the mask of"):
             await client.create(payload=payload)
     assert (await client.job(job_id, show_sensitive=True)).payload == call
+
+
+@pytest.mark.parametrize("task", ["charge", "renamed"])
+@pytest.mark.parametrize("how", ["update", "rerun", "put"])
+@virtual
+async def test_masked_arguments_are_not_written_back_without_their_list(how, task):
+    client = (await AuthNodes().start()).client()
+    job_id = (await client.put_job("renew", payload=CALL, schedule=Every(10**7))).job_id
+    write = {
+        "update": partial(client.update_job, job_id),
+        "rerun": partial(client.rerun, job_id),
+        "put": partial(client.put_job, "renew", schedule=Every(10**7)),
+    }[how]
+    with pytest.raises(InvalidRequest, match="is the mask of"):
+        await write(payload={"task": task, "args": (await client.job(job_id)).payload["args"]})
+    # Only a sensitive argument cannot have this value.
+    await write(payload={"task": task, "args": {"order": "***", "card": OTHER}})
+
+
+@virtual
+async def test_argument_stays_sensitive_when_its_job_gets_another_task():
+    client = (await AuthNodes().start()).client()
+    job_id = (await client.put_job("renew", payload=CALL, schedule=Every(10**7))).job_id
+    await client.update_job(job_id, payload={"task": "renamed", "args": CALL["args"]})
+    assert (await client.job(job_id)).payload["args"] == {"order": 7, "card": "***"}
+
+
+@virtual
+async def test_reason_of_a_decline_is_masked():
+    nodes = await AuthNodes().start()
+    await nodes.client().create(queue="q", payload=CALL)
+    (lease,) = (await nodes.client().claim(queue="q", worker="raw", wait_ms=1_000)).executions
+    item = {"execution_id": lease.execution_id, "token": lease.token, "code": "c", "wait_ms": 10**5}
+    item["message"] = f"card: expected a number, got {CARD}"
+    await nodes.admin("POST", "/v1/executions/decline", {"items": [item]})
+    shown = repr(await nodes.admin("GET", f"/v1/executions/{lease.execution_id}"))
+    assert "expected a number, got ***" in shown
+    assert CARD not in shown
 
 
 async def edited(nodes, how, args):
