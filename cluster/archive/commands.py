@@ -155,6 +155,15 @@ class Salvage(Message, frozen=True):
     chunk: bytes
 
 
+class WriteBack(Message, frozen=True):
+    """Adds the dead letters and failed workflows that the archive lacks; see `write_back`."""
+
+    chunk: bytes
+    """Their rows, oldest first."""
+    now_ms: int
+    is_last: bool
+
+
 class Regain(Message, frozen=True):
     """Adds the rows of a peer's whole piece within a lost range, which is then no longer lost."""
 
@@ -315,6 +324,8 @@ class Summary(Message, frozen=True):
     """See `Retention.kept_bytes`."""
     longest_keep_ms: int = 0
     """The longest age limit that a queue has of its own."""
+    needs_write_back: bool = False
+    """Whether memory may have dead letters or failed workflows that the archive lacks."""
 
     @property
     def needs_peers(self) -> bool:
@@ -351,7 +362,17 @@ class Failure(Message, frozen=True):
     """The damaged block, if the rest of the file may be intact."""
 
 
-Update = Write | Piece | CopyBack | Salvage | Regain | StatisticsPage | KeepStatistics | Repair
+Update = (
+    Write
+    | Piece
+    | CopyBack
+    | Salvage
+    | WriteBack
+    | Regain
+    | StatisticsPage
+    | KeepStatistics
+    | Repair
+)
 Change = Open | Update | Close
 Read = (
     Lookup

@@ -22,6 +22,7 @@ from timeball.cluster.archive.peers import Answer, Peers, Question
 from timeball.cluster.archive.queries import Statistics, StatisticsQuery
 from timeball.cluster.archive.rows import PLACE_BITS
 from timeball.cluster.archive.storage_client import StorageClient
+from timeball.cluster.archive.write_back import FailureWriter
 from timeball.cluster.derived.failures import ARCHIVE, DerivedViews
 from timeball.cluster.raft.consensus import Consensus
 from timeball.cluster.raft.interface import Replica
@@ -88,6 +89,9 @@ class ArchiveService(Archive):
         self._peers = Peers(channel, self.export, views)
         self._filler = GapFiller(
             self.storage, self.feed, self._peers, clock, self.caught_up, self._write_through
+        )
+        self._failures = FailureWriter(
+            state, self.storage, self.feed, wall_clock_ms, self._write_through
         )
         self._tasks: list[asyncio.Task[None]] = []
         self._filling: asyncio.Task[None] | None = None
@@ -164,10 +168,11 @@ class ArchiveService(Archive):
                 self._wake.set()
                 continue
             pause_s = SPACING_S
-            if not (self._inline and storage.summary.busy):
+            has_more = storage.summary.busy or self._may_write_back()
+            if not (self._inline and has_more):
                 self._release_readers()
             # `reached` lags while erasures are pending, because one write takes only some of them.
-            is_busy = storage.summary.busy or storage.reached < storage.summary.index
+            is_busy = has_more or storage.reached < storage.summary.index
             if self._waiting or is_busy or self.feed.bytes >= WRITE_BYTES:
                 self._wake.set()
             hurry = self._inline or self.feed.bytes >= WRITE_BYTES
@@ -178,12 +183,18 @@ class ArchiveService(Archive):
         try:
             async with self.storage.lock:
                 await self.storage.write(self._complete)
+                if self._may_write_back():
+                    await self._failures.step()
         except ArchiveUnavailable:
             return False
         except Exception as error:  # noqa: BLE001 — or the archive would stop without a sign
             self.storage.fail(commands.Failure("rejected", f"{type(error).__name__}: {error}"))
             return False
         return True
+
+    def _may_write_back(self) -> bool:
+        # The filler salvages after it has closed a gap, and its rows must be counted.
+        return self._failures.has_work and not self._is_filling()
 
     async def _write_through(self, index: int) -> None:
         """Store the entries up to `index`, and no others. The caller holds the lock."""
@@ -376,6 +387,12 @@ class ArchiveService(Archive):
 
     def _lacks_records(self) -> bool:
         return self.storage.summary.needs_peers or self._is_filling()
+
+    def lacks_old_failures(self) -> bool:
+        """Whether memory may have the only copy of some failures; see `write_back`."""
+        state = self._state
+        is_unchecked = self.storage.summary.needs_write_back or not self.storage.is_open
+        return is_unchecked and bool(state.dead or state.workflows.failed.by_id)
 
     def has_settled(self) -> bool:
         """Whether nothing is left to copy from peers, or waiting for that is hopeless."""

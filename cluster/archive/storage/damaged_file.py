@@ -20,7 +20,7 @@ from timeball.cluster.archive.commands import Evicted, Gap
 from timeball.cluster.archive.rows import CHANGES, REPLAYED, Row, decode_rows, end_of
 from timeball.cluster.archive.storage.blocks import by_position
 from timeball.cluster.archive.storage.database import Progress, load_progress
-from timeball.cluster.archive.storage.writer import SALVAGED_PLACES
+from timeball.cluster.archive.storage.placement import SALVAGED_PLACES
 
 _DAMAGE = (
     sqlite3.DatabaseError,

@@ -154,6 +154,8 @@ class Progress(msgspec.Struct, omit_defaults=True):
     """See `Summary.compacted`."""
     lost_to_damage: bool = False
     """See `Summary.lost_to_damage`."""
+    has_all_failures: bool = False
+    """See `Summary.needs_write_back`. Releases up to 0.24 drop this field when they write."""
 
 
 def open_for_writing(directory: Path | None, *, may_be_empty: bool = True) -> sqlite3.Connection:

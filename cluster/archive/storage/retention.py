@@ -161,6 +161,13 @@ class Retention:
         # The usage is an estimate that leaves out SQLite's own overhead.
         return used_bytes(self._db) * kept // total
 
+    def is_limited(self, queue: str, finished_ms: int, now_ms: int) -> bool:
+        """Return whether a queue's own limits explain why the archive lacks one of its failures."""
+        keep_ms, max_bytes = self._progress.queues.get(queue, (0, 0))
+        if finished_ms + (keep_ms or self._policy.keep_ms) > now_ms:
+            return bool(max_bytes)  # it is too young for any release's age limit
+        return bool(keep_ms)
+
     def _lane_of(self, row: Item) -> str:
         return row.queue if row.queue in self._progress.queues else ""
 

@@ -26,6 +26,7 @@ from timeball.cluster.archive.commands import (
     Summary,
     Update,
     Write,
+    WriteBack,
 )
 from timeball.cluster.archive.rows import (
     CANCELLED,
@@ -38,6 +39,8 @@ from timeball.cluster.archive.rows import (
     REPLAYED,
     REWOUND,
     SKIPPED,
+    USES,
+    WORKFLOW,
     Item,
     Row,
     count_rows,
@@ -48,7 +51,7 @@ from timeball.cluster.archive.rows import (
     unpack,
     unpack_recurring,
 )
-from timeball.cluster.archive.storage import erasures, statistics
+from timeball.cluster.archive.storage import erasures, statistics, workflows
 from timeball.cluster.archive.storage.blocks import Block, Blocks, by_position
 from timeball.cluster.archive.storage.database import (
     empty_log,
@@ -61,6 +64,7 @@ from timeball.cluster.archive.storage.database import (
 )
 from timeball.cluster.archive.storage.disk import MIN_BYTES, ArchiveDisk, Plan
 from timeball.cluster.archive.storage.index_budget import IndexBudget
+from timeball.cluster.archive.storage.placement import SALVAGED_PLACES, place_by_time
 from timeball.cluster.archive.storage.replayed import Replayed
 from timeball.cluster.archive.storage.retention import Retention
 from timeball.cluster.archive.storage.scrubber import Scrubber
@@ -77,8 +81,6 @@ _STEPS = 32
 _INDEX_STEP = 8
 """The waiting blocks that one transaction indexes."""
 _LOST_KEPT = 100
-SALVAGED_PLACES = (1 << PLACE_BITS) // 2
-"""Salvaged rows take this upper half of an entry's positions."""
 _VACUUM_PAGES = 2_048
 _SHRINK_BYTES = 4 * 1024 * 1024
 """How much one transaction deletes or moves for a full disk, at most."""
@@ -137,6 +139,8 @@ class ArchiveWriter:
                     cut = replace(evicted, through=min(evicted.through, end))
                     progress.evicted = cut if cut.after < end else None
             progress.incarnation = incarnation
+            if not progress.index:
+                progress.has_all_failures = True
             self._blocks.values.release_all()
             save_progress(self._db, progress)
         # An empty write stores nothing, but yields the summary and plans for a full disk.
@@ -166,6 +170,8 @@ class ArchiveWriter:
                     self._copy_back(command)
                 case Salvage():
                     self._salvage(command)
+                case WriteBack():
+                    self._write_back(command)
                 case Regain():
                     self._regain(command.piece)
                 case StatisticsPage():
@@ -268,6 +274,7 @@ class ArchiveWriter:
             damaged_copy=disk.damaged_copy(),
             longest_keep_ms=max([keep_ms for keep_ms, _ in progress.queues.values()], default=0),
             kept_bytes=self._retention.kept_bytes(),
+            needs_write_back=not progress.has_all_failures,
         )
 
     # From this node's log.
@@ -282,6 +289,8 @@ class ArchiveWriter:
         if rows and self._follows_lost_rows(rows[0].position):
             write = replace(write, after=rows[0].position >> PLACE_BITS, after_ms=write.through_ms)
         if write.after > progress.index:
+            if not progress.index:  # a peer or a backup of an earlier release may fill this archive
+                progress.has_all_failures = False
             after = max(end_of(progress.index), progress.position)
             through = end_of(write.after)
             gap = Gap(after, through, progress.time_ms, write.after_ms)
@@ -546,6 +555,30 @@ class ArchiveWriter:
             row.position = position
         self._counting.count(rows)
         self._add(rows, live=False)
+
+    def _write_back(self, command: WriteBack) -> None:
+        rows = _received(decode_rows, command.chunk)
+        held = self._held([row for row in rows if row.state == DEAD], DEAD)
+        missing = []
+        is_missing = False
+        queues: list[str] = []
+        for row in rows:
+            # The `STEPS` rows follow that of their workflow, and go with it.
+            if row.state == DEAD:
+                is_missing = _identity(row) not in held
+                queues = [row.queue]
+            elif row.state == WORKFLOW:
+                is_missing = not workflows.queues_if_failed(self._db, row.job)
+                queues = [label.removeprefix(USES) for label in row.labels]
+            if is_missing and not any(
+                self._retention.is_limited(one, row.finished_ms, command.now_ms) for one in queues
+            ):
+                missing.append(row)
+        if missing:
+            place_by_time(self._blocks, missing)
+            self._merge(missing)  # the statistics have counted them already
+            self.progress.tail = (0, 0, 0)
+        self.progress.has_all_failures = command.is_last
 
     def _adopt_statistics(self, page: StatisticsPage) -> None:
         progress = self.progress
