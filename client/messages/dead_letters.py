@@ -44,7 +44,7 @@ class Replayed(Answer, frozen=True, omit_defaults=True):
     execution_id: str
     status: Literal["replayed", "expired", "not_dead", "unknown", "key_taken"]
     refusal: str = ""
-    """Set with "not_dead" for a step, or if there is no checkpoint named `from_checkpoint`."""
+    """Set with "not_dead" for a step, a run that cannot resume or an unknown `from_checkpoint`."""
 
 
 class ReplayAnswers(Answer, frozen=True, omit_defaults=True):

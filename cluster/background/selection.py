@@ -140,6 +140,12 @@ class Selection:
         reason = obstacles.obstacle(
             self.request, match.execution, now_ms, machine.workflows, keys=machine.keys
         )
+        if (
+            not reason
+            and self.request.kind == RETRY
+            and machine.workflows.has_lost(match.execution)
+        ):
+            return obstacles.WORKFLOW_GONE
         if not reason and self.request.kind == MOVE and self._is_ordered(match.execution.job):
             return obstacles.QUEUE_KEY  # it could overtake the jobs of its key that stay
         return reason

@@ -18,6 +18,7 @@ from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.records import Execution, ExecutionState, JobState
 from timeball.cluster.state.model.transitions import TransitionEvent
 from timeball.cluster.state.model.workflows import workflow_id_of
+from timeball.cluster.state.schema.feature_levels import REFUSED_REPEATS
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, PurgeDead, Replay
 from timeball.cluster.state.schema.results import ItemResult
 from timeball.cluster.state.store import Store
@@ -67,6 +68,8 @@ def _reopen(store: Store, execution: Execution) -> ItemResult:
         return ItemResult.JOB_CANCELLED
     if expires_by(execution, max(store.log_time_ms, execution.due_ms)):
         return ItemResult.EXPIRED
+    if would_repeat_steps(store, execution):
+        return ItemResult.WORKFLOW_GONE
     # This is the last refusal, because it takes the key if it succeeds. Without the key, two jobs
     # that it should exclude could run.
     if job.idempotency_key and not successors.acquire_key_again(store, execution):
@@ -88,6 +91,11 @@ def _reopen(store: Store, execution: Execution) -> ItemResult:
     tables.start_deadline(store, execution)
     store.counters.replayed += 1
     return ItemResult.ACCEPTED
+
+
+def would_repeat_steps(store: Store, execution: Execution) -> bool:
+    """Return whether a replay is refused because it would start a run's workflow from the top."""
+    return store.level >= REFUSED_REPEATS and store.workflows.has_lost(execution)
 
 
 def purge_dead(store: Store, operation: PurgeDead) -> list[ItemResult]:

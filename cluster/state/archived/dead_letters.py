@@ -364,6 +364,8 @@ def _put_back(
         return ItemResult.JOB_CANCELLED
     if _has_expired(store, letter):
         return ItemResult.EXPIRED
+    if dead_letters.would_repeat_steps(store, execution):
+        return ItemResult.WORKFLOW_GONE
     key = letter.held_key if stored is None else store.keys.kept(job.id)
     if successors.is_key_taken(store, execution, key):
         return ItemResult.KEY_TAKEN

@@ -29,6 +29,7 @@ from timeball.cluster.state.model.workflows import (
     Task,
     Workflow,
     WorkflowState,
+    workflow_id_of,
 )
 from timeball.cluster.state.schema.api_keys import Scope
 from timeball.cluster.state.schema.workflows import StepEnd
@@ -100,6 +101,11 @@ class Workflows:
         """Return a workflow; None if it never existed or retention has removed it."""
         workflow = self.by_id.get(workflow_id)
         return None if workflow is None or workflow.dropping else workflow
+
+    def has_lost(self, run: Execution) -> bool:
+        """Return whether a schedule's run has started a workflow that can no longer resume."""
+        workflow_id = workflow_id_of(run)
+        return workflow_id != 0 and self.get(workflow_id) is None
 
     def newest_first(self, below: int | None = None) -> Iterator[Workflow]:
         """Yield workflows by descending id, including those that are being dropped."""

@@ -51,6 +51,8 @@ class ItemResult(enum.IntEnum):
 
     Success: there is no room for the result, so the lease was released.
     """
+    WORKFLOW_GONE = 14
+    """Replay: the execution is a schedule's run whose workflow has left memory."""
 
 
 class CancelStatus(enum.IntEnum):

@@ -217,6 +217,22 @@ RULES = (
         ["test_what_a_limit_or_a_purge_has_removed_stays_removed"],
     ),
     Mutant(
+        "run-without-its-workflow-is-replayed",
+        "The state refuses to replay a run whose workflow has left memory.",
+        "cluster/state/apply/dead_letters.py::would_repeat_steps",
+        "store.workflows.has_lost(execution)",
+        "False",
+        ["test_a_run_is_refused_if_its_workflow_leaves_after_the_leader_has_checked"],
+    ),
+    Mutant(
+        "leader-replays-a-run-without-its-workflow",
+        "The leader refuses such a run while the cluster is at an earlier level.",
+        "cluster/history/replays.py::without_refused_runs",
+        "is_lost or ",
+        "",
+        ["test_a_run_whose_workflow_has_left_memory_is_refused"],
+    ),
+    Mutant(
         "evicted-record-is-not-found",
         "A node that has evicted records does not deny that one exists.",
         "cluster/history/lookups.py::not_found",

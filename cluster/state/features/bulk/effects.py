@@ -25,6 +25,7 @@ _DUE_NOW: Final = Change(delay_ms=0)
 _NOT_REPLAYED: Final = {
     ItemResult.ACCEPTED: "",
     ItemResult.IN_WORKFLOW: obstacles.WORKFLOW_STEP,
+    ItemResult.WORKFLOW_GONE: obstacles.WORKFLOW_GONE,
     ItemResult.JOB_CANCELLED: obstacles.JOB_CANCELLED,
     ItemResult.EXPIRED: obstacles.EXPIRED,
     ItemResult.KEY_TAKEN: obstacles.KEY_TAKEN,

@@ -25,6 +25,7 @@ from timeball.cluster.state.schema.bulk import (
 RUNNING: Final = "running"
 SCHEDULE: Final = "schedule"
 WORKFLOW_STEP: Final = "workflow_step"
+WORKFLOW_GONE: Final = "workflow_gone"
 ALREADY_DONE: Final = "already_done"
 STATE_CHANGED: Final = "state_changed"
 QUEUE_KEY: Final = "queue_key"

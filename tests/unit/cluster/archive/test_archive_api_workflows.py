@@ -145,14 +145,14 @@ async def scheduled(nodes, *queues, schedule):
     return (await nodes.client().put_job("m", queue="mail", schedule=schedule, steps=steps)).job_id
 
 
-async def assert_only_an_unlimited_key_replays(nodes, job_id):
+async def assert_only_an_unlimited_key_replays(nodes, job_id, failed_in="other"):
     client = nodes.client()
     [letter] = await nodes.listed(client.dead(job=job_id))
     tenant = nodes.client(key=await nodes.create_key("tenant", "admin", queues=["mail"]))
     assert await tenant.replay_matching(job=job_id) == 0
     assert (await tenant.replay([letter]))[0].status == "unknown"
     assert await client.replay_matching(job=job_id) == 1
-    await nodes.finish(queue="other")
+    await nodes.finish(queue=failed_in)
 
 
 @pytest.mark.parametrize("since", ["the start", "a change", "a change, and the job has ended"])
@@ -171,10 +171,11 @@ async def test_replaying_an_archived_workflow_run_needs_access_to_its_step_queue
     if "ended" in since:
         await asyncio.sleep(30)
         await nodes.finish(queue="other")
-    await flood(nodes, 3)
+    await nodes.run(3, error="E", queue="flood")
+    await nodes.run(3, queue="flood")
     assert (nodes.nodes["a"].group.state.job(int(job_id)) is None) == ("ended" in since)
     assert not nodes.in_memory(*await nodes.listed(client.dead(job=job_id)))
-    await assert_only_an_unlimited_key_replays(nodes, job_id)
+    await assert_only_an_unlimited_key_replays(nodes, job_id, first)
 
 
 @pytest.mark.parametrize("archive", ["", "enabled = false"])

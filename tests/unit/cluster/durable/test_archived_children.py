@@ -205,19 +205,6 @@ async def test_steps_of_a_replayed_run_keep_their_checkpoints_while_it_waits(his
 
 
 @virtual
-async def test_replay_warns_of_a_run_whose_workflow_has_left_memory(history_nodes, caplog):
-    nodes = history_nodes(keep=1)
-    client = await nodes.ready()
-    await start_run(nodes, client)
-    await (await Run.claim(client)).fail()
-    await client.create_workflow(STEPS)
-    await (await Run.claim(client)).fail()
-    await nodes.run(queue="other")
-    assert await client.replay_matching(queue="runs") == 1
-    assert "all its steps run again" in warnings_in(caplog)[0]
-
-
-@virtual
 async def test_retention_spares_the_steps_of_a_retry_that_takes_several_entries(
     history_nodes, monkeypatch
 ):
