@@ -12,7 +12,7 @@ from timeball.cluster.api.calls.call import DECODED_BODY_BYTES, BoundHandler
 from timeball.cluster.api.encoding.handler_results import (
     HandlerResult,
     preferred_wait_s,
-    prefers_masking,
+    asks_for_sensitive,
 )
 from timeball.cluster.api.pipeline.app import ApiApplication, GroupAccess
 from timeball.cluster.api.pipeline.forwarder import Forwarder
@@ -104,7 +104,7 @@ class Site:
 
     async def _page(self, request):
         if prefer := request.headers.get("prefer"):
-            self.preferences.append((preferred_wait_s(prefer), prefers_masking(request)))
+            self.preferences.append((preferred_wait_s(prefer), asks_for_sensitive(request)))
         return HandlerResult("x" * int(request.query or MB))
 
     async def _claim(self, _request):
@@ -141,7 +141,7 @@ async def test_repeated_read_does_not_wait_again_but_is_still_masked():
     site = Site()
     for _ in range(3):
         Client(site.server, PAGE, slow=True)
-    reader = Client(site.server, b"GET /page HTTP/1.1\r\nPrefer: wait=5, sensitive=masked\r\n\r\n")
+    reader = Client(site.server, b"GET /page HTTP/1.1\r\nPrefer: wait=5, sensitive=shown\r\n\r\n")
     await asyncio.sleep(2 * STALL_S)
     assert reader.status == 200
     assert site.preferences == [(5, True), (0, True)]

@@ -19,8 +19,9 @@ from timeball.cluster.wire.query import LIMIT, QueryString
 LISTS = (inspect.ListType, inspect.VarTupleType)
 SLOT = "@"
 """The placeholder for the number in a document."""
+NOT_JSON = ("NaN", "Infinity", "-Infinity")
 INVALID_NUMBERS = [
-    *("NaN", "Infinity", "-Infinity", "1e999", "-1e999", "-0.0", "0.0", "1.0", "1.5", "5e0", "1e3"),
+    *("1e999", "-1e999", "-0.0", "0.0", "1.0", "1.5", "5e0", "1e3"),
     *("true", "false", '"5"', '""', '"NaN"', "[]", "[5]", "{}"),
     *(str(2**63), str(2**64), str(10**30), str(-(10**30))),
 ]
@@ -115,6 +116,8 @@ def test_json_integer_fields_accept_only_integers_within_their_range(
     for text in (*INVALID_NUMBERS, *outside, *([] if nullable else ["null"])):
         raw = template.replace(b'"@"', text.encode())
         assert error_field(body, raw) == name, text
+    for text in NOT_JSON:
+        assert error_field(body, template.replace(b'"@"', text.encode())) == "body", text
     for value in (number.ge, number.le):
         BodyDecoder(body).decode(template.replace(b'"@"', b"%d" % value), "json")
 
