@@ -11,8 +11,8 @@ from timeball.cluster.api.auth.permissions import PUBLIC, WORK
 from timeball.cluster.api.calls.call import DECODED_BODY_BYTES, BoundHandler
 from timeball.cluster.api.encoding.handler_results import (
     HandlerResult,
-    preferred_wait_s,
     asks_for_sensitive,
+    preferred_wait_s,
 )
 from timeball.cluster.api.pipeline.app import ApiApplication, GroupAccess
 from timeball.cluster.api.pipeline.forwarder import Forwarder
