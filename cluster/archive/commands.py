@@ -320,8 +320,8 @@ class Summary(Message, frozen=True):
     """Whether a damaged file is the cause of the latest loss."""
     damaged_copy: str = ""
     """The path of the damaged file that was set aside, while it exists."""
-    kept_bytes: int = 0
-    """See `Retention.kept_bytes`."""
+    fullness_pct: int = 0
+    """See `Archive.fullness_pct`."""
     longest_keep_ms: int = 0
     """The longest age limit that a queue has of its own."""
     needs_write_back: bool = False

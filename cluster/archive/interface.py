@@ -118,7 +118,7 @@ class Archive:
 
     is_on = False
     fullness_pct = 0
-    """How much of the size limit is taken by records that may not be deleted to make room."""
+    """The part of its size limit, or of a smaller disk, that may not be deleted to make room."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock

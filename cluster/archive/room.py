@@ -38,6 +38,6 @@ def describe(archive: Archive) -> str:
     return (
         f"dead letters and the history of queues with --archive-keep fill {archive.fullness_pct} % "
         f"of it, and a leader refuses new jobs from {NEW_WORK_PCT} %. Retry or purge dead letters, "
-        "shorten --archive-keep or set --archive-max-size for the largest queue, or raise "
-        "`max_bytes` under [archive]"
+        "shorten --archive-keep or set --archive-max-size for the largest queue, raise "
+        "`max_bytes` under [archive], or enlarge a disk that has less room than that"
     )

@@ -258,7 +258,7 @@ class ArchiveService(Archive):
             self._fail_readers(storage.problem)
             self._wake.set()
             return
-        self.fullness_pct = 100 * summary.kept_bytes // self._policy.max_bytes
+        self.fullness_pct = summary.fullness_pct
         if summary.disk_low != self._disk_low:
             self._disk_low = summary.disk_low
             if summary.disk_low:

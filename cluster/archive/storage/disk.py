@@ -81,6 +81,15 @@ class ArchiveDisk:
         """Return whether the rest of the space is needed to delete rows."""
         return free < min(self._reserve_bytes, _WRITING * self._mark)
 
+    def capacity(self, db: sqlite3.Connection, free: int, max_bytes: int) -> int:
+        """Return how large the archive can get before its node stops leading, up to `max_bytes`.
+
+        Promised records must stay below that, because a purge needs a leader too.
+        """
+        if free < self._mark:  # the node then refuses all writes, and names the disk as the cause
+            return max_bytes
+        return min(max_bytes, file_bytes(db) + free - self._mark)
+
     def update_plan(self, db: sqlite3.Connection, retention: Retention, free: int) -> None:
         """Set `low` and `plan`, and keep the reserve while there is space for it."""
         margin = free - _MARGIN * self._mark

@@ -152,6 +152,7 @@ class ArchiveWriter:
         announced = self._disk.plan
         self._budget.renew(behind=isinstance(command, Write) and command.behind)
         free = disk.free_bytes()
+        capacity = disk.capacity(self._db, free, self._policy.max_bytes)
         disk.update_plan(self._db, self._retention, free)
         busy = disk.plan is not None
         # A plan is carried out only after a summary has announced it in `lacks`. Otherwise a read
@@ -192,7 +193,7 @@ class ArchiveWriter:
             busy |= self._compact(command.compact)
         if self.progress.scrub:
             self.progress.scrub = not empty_log(self._db)
-        return self._summary(busy)
+        return self._summary(busy, capacity)
 
     def _shrink(self, plan: Plan) -> bool:
         """Shrink the file, in steps that fit into the free space. Return whether more remains."""
@@ -241,7 +242,7 @@ class ArchiveWriter:
         db.executescript(f"PRAGMA incremental_vacuum({_VACUUM_PAGES})")
         return scalar(db, "PRAGMA freelist_count") > 0
 
-    def _summary(self, busy: bool) -> Summary:
+    def _summary(self, busy: bool, capacity: int) -> Summary:
         db = self._db
         progress = self.progress
         disk = self._disk
@@ -273,7 +274,7 @@ class ArchiveWriter:
             lost_to_damage=progress.lost_to_damage,
             damaged_copy=disk.damaged_copy(),
             longest_keep_ms=max([keep_ms for keep_ms, _ in progress.queues.values()], default=0),
-            kept_bytes=self._retention.kept_bytes(),
+            fullness_pct=100 * self._retention.kept_bytes() // capacity,
             needs_write_back=not progress.has_all_failures,
         )
 

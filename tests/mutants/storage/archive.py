@@ -153,6 +153,14 @@ RULES = (
         ["test_new_jobs_are_refused_before_promised_records_fill_the_archive"],
     ),
     Mutant(
+        "promised-records-fill-the-disk",
+        "New jobs are refused before promised records fill a small disk.",
+        "cluster/archive/storage/disk.py::ArchiveDisk.capacity",
+        "free < self._mark",
+        "True",
+        ["test_new_jobs_are_refused_before_promised_records_fill_a_small_disk"],
+    ),
+    Mutant(
         "eviction-ignores-a-new-promise",
         "A block is regrouped after a change of limits, before it can be evicted.",
         "cluster/archive/storage/retention.py::Retention._evict_block",

@@ -7,11 +7,12 @@ import pytest
 
 from support.archive.nodes import DAY_MS, ArchiveNodes
 from support.raft_harness import virtual
+from timeball._system import files
 from timeball.client import Retry, Success
 from timeball.client.errors import Overloaded
 from timeball.client.messages import NewStep
 from timeball.cluster.archive.commands import Failure
-from timeball.cluster.archive.storage.database import DEAD_LETTERS
+from timeball.cluster.archive.storage.database import DEAD_LETTERS, file_bytes
 
 MIB = 1024 * 1024
 SMALL = f"max_bytes = {MIB}"
@@ -167,6 +168,30 @@ async def test_new_jobs_are_refused_before_promised_records_fill_the_archive(his
         await client.purge(ids[5:10])
     else:
         await client.update_queue("mail", archive_max_bytes=MIB // 4)
+    await nodes.archive().caught_up()
+    await client.create(queue="mail")
+
+
+@pytest.mark.parametrize("error", ["Boom", None], ids=["dead letters", "successes"])
+@virtual
+async def test_new_jobs_are_refused_before_promised_records_fill_a_small_disk(
+    history_nodes, monkeypatch, error
+):
+    nodes = history_nodes(keep=0)
+    client = await nodes.ready()
+    db = nodes.links["a"].engine.writer._db
+    leading = 256 * MIB  # with less free space, a node takes no write, and so no purge
+    monkeypatch.setattr(files, "free_bytes", lambda _: leading + 2 * MIB - file_bytes(db))
+    await nodes.run(error="Boom")
+
+    ids, _, refusal = await fill(nodes, error, "mail")
+
+    if error is None:
+        assert refusal is None
+        return
+    assert "enlarge a disk" in str(refusal)
+    assert MIB < file_bytes(db) < 2 * MIB
+    await client.purge(ids[:20])
     await nodes.archive().caught_up()
     await client.create(queue="mail")
 
