@@ -23,7 +23,7 @@ from timeball.bench.load.records import WorkerRecord
 from timeball.client.testing.virtual_time import VirtualTime
 from timeball.cluster.config import Address, LimitsSection, NodeSettings, Process, Settings
 from timeball.cluster.dev.single_node_consensus import SingleNodeConsensus
-from timeball.cluster.http.connection import Connection
+from timeball.cluster.http.connection import PART_BYTES, Connection
 from timeball.cluster.server.node import Node, configure_gc
 from timeball.cluster.state.schema.operations import ConfigureLimit
 from timeball.cluster.state.schema.settings import RateLimit
@@ -58,6 +58,7 @@ class Line(asyncio.Transport):
     """A load generator's connection, which also acts as the node's transport."""
 
     repeats = internal_errors = 0
+    _received = b""
 
     def __init__(self, node: Node) -> None:
         super().__init__({"peername": ("127.0.0.1", 1)})
@@ -76,7 +77,13 @@ class Line(asyncio.Transport):
         asyncio.get_running_loop().call_soon(self._connection.data_received, request)
 
     def write(self, data: Any) -> None:
-        """Receive a complete response."""
+        """Receive a response. The node writes a large one in parts."""
+        if self._received or len(data) > PART_BYTES:
+            data = self._received = self._received + data
+            head, _, body = data.partition(HEAD_END)
+            if b"Content-Length: %d\r\n" % len(body) not in head + HEAD_END:
+                return
+            self._received = b""
         status = int(data[len("HTTP/1.1 ") :][:3])
         assert status in (200, 201), data[:200]
         then, self._then = self._then, None
