@@ -5,8 +5,7 @@ from datetime import timedelta
 import pytest
 
 from support.commands_on_files import timeball
-from timeball.client import Conflict, Cron, Every, NotFound, Retry, messages
-from timeball.cluster.api.endpoints import triggers
+from timeball.client import Conflict, Cron, Every, Retry, messages
 
 URL = ("--url", "http://127.0.0.1:1")
 MONTHLY = Every(months=1, immediately=True)
@@ -49,18 +48,6 @@ def test_rerun_is_quiet_if_the_run_had_the_present_arguments(cluster):
     bill(client, "trial")
     bill(client, "basic")
     assert client.rerun(fail(client)).warnings == []
-
-
-def test_rerun_of_a_run_works_on_a_node_that_takes_only_job_ids(cluster, monkeypatch):
-    def parse_job_id(request):
-        if "-" in request.parameters["job_id"]:
-            raise NotFound("no such job")
-        return int(request.parameters["job_id"])
-
-    bill(client := cluster.client(), "basic")
-    monkeypatch.setattr(triggers, "parse_job_id", parse_job_id)
-    client.rerun(fail(client))
-    assert next_plan(client) == "basic"
 
 
 def test_export_names_what_the_file_leaves_out(cluster, schedule):

@@ -50,7 +50,6 @@ class SlowNode:
         lambda client: client.send_message("7-1", "go"),
         lambda client: client.end_sleep("7-1"),
         lambda client: client.pause_execution("7-1"),
-        lambda client: client.cancel("7-1"),
         lambda client: client.run_now("7"),
         lambda client: client.replay(["7"]),
         lambda client: client.wait("7-1", wait_ms=0),

@@ -16,7 +16,7 @@ LETTER = {
     "due": False, "finished_at": "2026-01-01T00:00:01.500Z", "attempts_used": 1,
     "max_attempts": 1, "cancel_requested": False, "result": None,
     "attempts": [
-        {"number": 1, "worker": "w1", "token": 4096, "outcome": "failed",
+        {"number": 1, "attempt": 1, "worker": "w1", "token": 4096, "outcome": "failed",
          "claimed_at": "c", "started_at": None, "finished_at": "f",
          "error_type": "ValueError", "message": "bad", "backtrace": "line 1\nline \x1b[31m2"}
     ],
@@ -111,7 +111,7 @@ def test_dead_letters_are_listed_by_failure_reason(kit) -> None:
     with kit.serving() as peer:
         peer.then("/v1/dead", kit.Answer(200, page(LETTER)))
         words = ["--queue", "mail", "--error-type", "", "--reason", "non_retryable"]
-        words += ["--died-after", "2026-01-01T00:00Z", "--died-before", "1764480000000"]
+        words += ["--died-after", "2026-01-01T00:00Z", "--died-before", "1769904000000"]
         result = call("dead", "list", *words, url=peer.url)
     assert result.exit_code == 0, result.output
     assert peer.seen[0].query == {
@@ -119,7 +119,7 @@ def test_dead_letters_are_listed_by_failure_reason(kit) -> None:
         "error_type": "",
         "reason": "non_retryable",
         "died_after": "2026-01-01T00:00Z",
-        "died_before": "1764480000000",
+        "died_before": "1769904000000",
         "limit": "50",
     }
 

@@ -47,7 +47,7 @@ def test_top_shows_problems_first_and_sorts_queues_by_load(overview):
         " Start a worker for this queue.",
     ]
     assert lines[3].startswith("! Schedule mail.send is failing. Its last 4 runs failed: 日本語")
-    assert lines[5].startswith(r"! 4 dead letters in the last hour. send: 日本語\x1b]0;title")
+    assert lines[4].startswith(r"! 4 dead letters in the last hour. send: 日本語\x1b]0;title")
     heading = lines.index("QUEUE DUE RUNNING DEAD OLDEST WAITING STATE")
     assert lines[heading + 1] == "abandoned 12 0 0 45s 12 stuck"
     assert any(line.startswith("failures") and line.count("█") == 4 for line in lines)

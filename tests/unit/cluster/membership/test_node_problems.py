@@ -155,12 +155,13 @@ async def test_interpreted_leader_that_keeps_refusing_jobs_is_reported(growing, 
         monkeypatch.setattr(build_info, "core", lambda: "interpreted")
         monkeypatch.setattr(node, "read_cpu_time", lambda *_: CpuTime(nodes.loop.time(), 0))
         leader.watch_load()
-        for _ in range(6):
+        # Twice a period, since a refusal at the very end of one may count for either side.
+        for _ in range(12):
             with monkeypatch.context() as patch:
                 patch.setattr(leader.group, "commit", SimpleNamespace(congested=True))
                 with pytest.raises(Overloaded):
                     leader.group.services.require_capacity()
-            await asyncio.sleep(1)
+            await asyncio.sleep(0.5)
         text = "refused new jobs, because the core is interpreted and no CPU was left"
         await assert_reported(client, leader.me.name, text, degraded=False)
         (finding,) = (await client.findings()).findings

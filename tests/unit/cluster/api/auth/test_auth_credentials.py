@@ -34,7 +34,7 @@ def test_api_keys_are_required_once_the_auth_table_is_configured():
     [
         ("[auth]\n", "auth.keys", 'role = "admin"'),
         (KEY.replace("'admin'", "'read'"), "auth.keys", 'role = "admin"'),
-        (KEY.replace("'admin'", "'boss'"), "auth.keys[0].role", "submit"),
+        (KEY.replace("'admin'", "'boss'"), "auth.keys[0].role", "Invalid enum value 'boss'"),
         (KEY + KEY, "auth.keys[1].sha256", "listed twice"),
         (KEY + auth_table("other"), "auth.keys[1].name", "used twice"),
         (KEY.partition("sha256")[0] + f"sha256 = '{ADMIN}'", "auth.keys[0].sha256", "64 hex"),

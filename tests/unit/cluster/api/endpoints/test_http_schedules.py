@@ -415,6 +415,6 @@ async def test_interval_is_shown_exactly_beside_the_form_that_older_clients_read
         assert body["exact_schedule"].items() >= MONTHLY.items()
 
 
-async def test_option_of_an_interval_on_a_plain_one_names_the_type(api) -> None:
+async def test_option_of_an_interval_on_a_plain_one_is_refused(api) -> None:
     reply = await api.request("POST", "/v1/jobs", {"schedule": MONTHLY | {"type": "every"}})
-    assert "only a schedule of type interval" in reply.body["detail"]
+    assert (reply.status, reply.body["detail"]) == (400, "schedule.months: unknown field")
