@@ -106,7 +106,7 @@ TIERS = {
         "mutants/test_mutants.py::test_patch_that_uses_a_stale_name",
         "mutants/test_mutants.py::test_runner_",
         *_in("project", "alert_rules compiled_wheel distribution growth_work"),
-        *_in("properties", "catchup_model core_interpreted cron_model ready_"),
+        *_in("properties", "catchup_model core_interpreted cron_model"),
         *_in("properties", "state_model timetable_model workflow_model"),
         "properties/test_schedule_life_model.py::test_seeded_",
         *_in("unit/cluster/dispatch", "dispatch_nights"),

@@ -133,7 +133,7 @@ class StepEnd(msgspec.Struct, frozen=True, array_like=True, gc=False):
 PENDING = "pending"
 QUEUES = "queues"
 KEYS = "keys"
-WINDOWS = "windows"
+KEY_WINDOWS = "windows"
 DRAFT = "draft"
 SIZE = "size"
 DEPTH = "depth"

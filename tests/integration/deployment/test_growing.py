@@ -111,7 +111,7 @@ async def test_join_marker_is_written_where_possible_and_deleted_for_a_single_no
 
 async def test_named_join_marker_outlasts_the_disk_of_the_others(tmp_path, monkeypatch):
     monkeypatch.setenv("TIMEBALL_JOIN_MARKER", str(tmp_path / "a.join"))
-    settings = LocalCluster.in_directory(tmp_path / "disk").settings
+    settings = LocalCluster.in_directory(tmp_path / "disk", secure=False).settings
     JoinMarker(settings, "a").update(settings.nodes)
     shutil.rmtree(tmp_path / "disk")
     assert JoinMarker(settings, "a").found() == [tmp_path / "a.join"]

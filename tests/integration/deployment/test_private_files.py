@@ -26,7 +26,7 @@ def open_to_others(directory):
 
 
 async def test_data_history_logs_backups_and_restored_data_are_private(tmp_path):
-    cluster = LocalCluster.in_directory(tmp_path, names=["a"])
+    cluster = LocalCluster.in_directory(tmp_path, names=["a"], secure=False)
     async with cluster, Client(cluster.urls) as client:
         await client.create(payload="secret")
         (job,) = (await client.claim(worker="w", wait_ms=10_000)).executions

@@ -109,7 +109,7 @@ def test_workflow_with_a_new_key_is_refused_when_keys_have_filled_the_budget(dri
         create_and_end(driver, keyed(f"more-{driver.machine.keys.windowed}"))
     driver.apply(op.SetBudget(Budget(BUDGET)))
     refused = driver.apply(op.CreateWorkflow(driver.upload(steps("a")), "", "key", "", b"f"))
-    assert (refused.status, refused.subject) == (ChangeStatus.FULL, workflows.WINDOWS)
+    assert (refused.status, refused.subject) == (ChangeStatus.FULL, workflows.KEY_WINDOWS)
     assert driver.apply(op.CreateWorkflow(driver.upload(steps("a")))).status is ChangeStatus.CREATED
 
 
@@ -121,7 +121,7 @@ def test_endless_chain_of_keyed_follow_ups_stops_at_the_whole_budget(driver):
         result = driver.apply(op.SucceedWithFollowUps(success, [keyed(f"link-{number:04}")]))
         if result is not ItemResult.ACCEPTED:
             break
-    assert result.subject == workflows.WINDOWS
+    assert result.subject == workflows.KEY_WINDOWS
     assert 0.99 * BUDGET < driver.machine.memory.used <= BUDGET
 
 

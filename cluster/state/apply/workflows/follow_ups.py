@@ -117,7 +117,7 @@ def _refusal_of_jobs(
                 return WorkflowResult(ChangeStatus.FULL, 0, workflows.KEYS)
         # Accepted work may use the whole budget. No more, as an endless chain needs no other room.
         elif store.level >= feature_levels.LASTING_KEYS and not store.memory.fits(key_bytes(name)):
-            return WorkflowResult(ChangeStatus.FULL, 0, workflows.WINDOWS)
+            return WorkflowResult(ChangeStatus.FULL, 0, workflows.KEY_WINDOWS)
         fingerprints[name] = short_fingerprint(new.fingerprint)
     return None
 

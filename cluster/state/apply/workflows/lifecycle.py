@@ -80,7 +80,7 @@ def create_workflow(store: Store, operation: CreateWorkflow) -> WorkflowResult:
         return refusal
     name = (_KEY_SPACE + operation.key_scope, key)
     if key and not has_room_for_key(store, name):
-        return WorkflowResult(ChangeStatus.FULL, 0, workflows.WINDOWS)
+        return WorkflowResult(ChangeStatus.FULL, 0, workflows.KEY_WINDOWS)
     workflow = start_workflow(store, graph, operation.name)
     if key:
         # A window of 0 would mean that the key is held until a job ends.

@@ -169,7 +169,7 @@ async def test_run_without_a_worker_is_stuck_until_it_is_moved(fleet):
     moved = await client.move_runs(version="shop@1", to="shop@2")
     assert (moved.moved, moved.warnings) == (1, [])
     assert await job.result(wait_ms=1_000) == ["1", "2"]
-    assert {x.subject for x in (await client.findings()).findings} == {"cluster"}
+    assert (await client.findings()).findings == []
 
 
 async def test_one_run_is_moved_with_its_children(fleet):

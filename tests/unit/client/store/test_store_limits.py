@@ -285,7 +285,7 @@ async def test_a_worker_that_cannot_load_references_gets_none(store, kind):
         await asyncio.sleep(1)
         [dead] = [each async for each in client.executions(state="dead")]
         view = await client.execution(dead.execution_id)
-        assert "upgrade the worker" in view.attempts[-1].message
+        assert "Prefer: values=stored" in view.attempts[-1].message
 
 
 async def test_such_a_worker_runs_a_step_but_cannot_read_a_stored_parent(store):
@@ -298,7 +298,7 @@ async def test_such_a_worker_runs_a_step_but_cannot_read_a_stored_parent(store):
             await without_preference(client, "/v1/claims", messages.Claimed, claim)
         ).executions
         assert held.step.parents is None
-        with pytest.raises(Conflict, match="upgrade the worker"):
+        with pytest.raises(Conflict, match="Prefer: values=stored"):
             await client._get(f"/v1/executions/{held.execution_id}/parents", messages.ParentResults)
         assert [each.result async for each in client.parent_results(held.execution_id)] == [LARGE]
 

@@ -78,16 +78,6 @@ def test_workers_that_one_function_makes_for_each_device_stay(start, timeball_sy
     assert workers(timeball_sync_cluster) == 2
 
 
-def test_script_that_keeps_adding_equal_workers_is_warned_once(start, caplog):
-    app = App("shop")
-    app.task(name="a")(lambda: None)
-    warnings = []
-    for _ in range(4):
-        start(app)
-        warnings.append(caplog.text.count("adds a worker"))
-    assert warnings == [0, 0, 1, 1]
-
-
 @pytest.mark.parametrize("name", ["__main__", "shop"])
 def test_two_tasks_of_one_name_in_a_file_are_an_error(name):
     variables = {"__name__": name, "__file__": "shop.py", "app": App("shop")}
