@@ -102,6 +102,7 @@ async def missed(prefixes, state, exported=None):
     status = SimpleNamespace(state="complete")
     archive = SimpleNamespace(is_on=bool(exported), export=export, status=lambda: status)
     node = SimpleNamespace(state=state, archive=archive, digest_lock=asyncio.Lock())
+    node.me = SimpleNamespace(directory_url="")
     node.confirm_current = functools.partial(asyncio.sleep, 0)
     search = store_endpoints._Search(node, [prefix.hex() for prefix in prefixes])
     await (search._search_archive(0, 1, as_of_then=False) if exported else search.run())

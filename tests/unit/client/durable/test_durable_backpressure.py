@@ -19,7 +19,12 @@ def reject_requests(patch, cluster, client):
         raise Overloaded("too many requests", status=429)
 
     patch.setattr(client, "write_checkpoints", overloaded)
-    patch.setattr(client, "suspend", overloaded)
+    report = client._report
+
+    def report_unless_suspension(kind, *args, **options):
+        return (overloaded if kind == "suspend" else report)(kind, *args, **options)
+
+    patch.setattr(client, "_report", report_unless_suspension)  # the worker has bound `suspend`
 
 
 @pytest.mark.parametrize("refuse", [fill_the_budget, reject_requests])

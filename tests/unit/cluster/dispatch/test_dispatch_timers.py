@@ -8,6 +8,7 @@ from collections import Counter
 import pytest
 
 from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.schema.bounds import TRIM_STEP
 from timeball.cluster.state.schema.definitions import Cron, RetryPolicy, Timetable
 from timeball.cluster.state.schema.operations import CancelJobs, Claim, Lead, NewJob
 from timeball.cluster.state.schema.results import CancelStatus
@@ -348,7 +349,7 @@ def sizes(world):
 async def test_mass_create_and_cancel_leaves_no_dispatcher_state_behind(world):
     """The jobs are due now, soon or in centuries, and some have idempotency keys."""
     rng = random.Random(6)
-    kept = ClusterSettings(keep_finished=100, idempotency_keys=100)
+    kept = ClusterSettings(keep_finished=100)
     await world.write(Lead("n1", kept))
 
     async def traffic(rounds):
@@ -373,5 +374,10 @@ async def test_mass_create_and_cancel_leaves_no_dispatcher_state_behind(world):
     after = sizes(world)
     assert after["jobs"] == before["jobs"] == 100
     assert after["pending"] == after["places"] == after["timers"] == 0
+    assert after.pop("keys") == 200 * 125  # each lasts for its window
     # Stale entries are swept once they are the majority.
     assert all(after[name] <= max(before[name], 130) for name in after), after
+    await world.pass_ms(kept.idempotency_window_ms + 1)
+    for _ in range(200 * 125 // TRIM_STEP + 1):
+        await world.write(Lead("n1", kept))
+    assert sizes(world)["keys"] == 0
