@@ -51,7 +51,7 @@ class Exchange(BaseHTTPRequestHandler):
             response = node.getresponse()
             head = f"HTTP/1.1 {response.status} {response.reason}\r\n"
             for name, value in response.getheaders():
-                if name.lower() not in ("content-length", "transfer-encoding", *relay.stripped):
+                if name.lower() not in ("content-length", "transfer-encoding"):
                     head += f"{name}: {value}\r\n"
             return head.encode(), response.read()
 
@@ -82,7 +82,6 @@ class Relay(ThreadingHTTPServer):
         self.url = f"{'https' if tls else 'http'}://127.0.0.1:{self.server_port}{prefix}"
         self.faults: deque[Fault] = deque()
         self.only: str | None = None
-        self.stripped: tuple[str, ...] = ()
         self.requests: list = []
         self.changed = threading.Condition()
         self.idle_closed = threading.Event()

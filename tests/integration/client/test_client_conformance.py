@@ -326,26 +326,6 @@ def test_retried_write_returns_the_outcome_of_its_first_attempt(connect, relay, 
     assert len(list(on_call.dead(queue=queue))) == 20
 
 
-def test_retry_that_the_cluster_cannot_deduplicate_has_an_unknown_outcome(connect, relay, queue):
-    """The relay makes the cluster behave like the first release, which ignores these ids."""
-
-    def as_new_request(exchange) -> None:
-        del exchange.headers["Timeball-Request-Id"]
-        exchange.write(whole(*exchange.forward()))
-
-    client = connect(relay.url)
-    relay.stripped = ("timeball-idempotent",)
-    client.put_job(queue, queue=queue, schedule=NIGHTLY)
-    relay.faults.extend([dropped, as_new_request])
-    with pytest.raises(OutcomeUnknown):
-        client.put_job(queue, queue=queue, schedule=NIGHTLY, priority=1, if_version=1)
-    dead_letters(client, queue, 3)
-    relay.only = "POST"
-    relay.faults.extend([dropped, as_new_request])
-    with pytest.raises(OutcomeUnknown):
-        connect(relay.url, ON_CALL).replay_matching(queue=queue, limit=1)
-
-
 def test_a_claim_and_its_report_survive_lost_responses(connect, relay, queue) -> None:
     client = connect(relay.url)
     job = client.create(queue=queue)

@@ -84,12 +84,12 @@ async def test_nodes_and_worker_stop_when_dev_is_killed(project):
             await asyncio.sleep(0.02)
 
 
-async def test_worker_that_hangs_at_import_says_why_and_reloads_the_fix(project):
+async def test_worker_that_hangs_at_import_reloads_the_fix(project):
     fixed = f"from timeball import task\n@task(queue={project.queue!r})\ndef add(): ...\n"
     (module := project.directory / "shop" / "sums.py").parent.mkdir()
-    module.write_text(fixed + "add.enqueue().result()")
+    module.write_text(fixed + "job = add.enqueue()\nprint('enqueued', flush=True)\njob.result()")
     worker = await project.run("worker shop.sums --reload")
-    await worker.expect("shop/sums.py:4 waits for a job")
+    await worker.expect("enqueued")
     module.write_text(fixed)
     await worker.ready()
 

@@ -380,7 +380,8 @@ async def test_invalid_configuration_exits_with_one_line_and_code_2(tmp_path: Pa
 
     nowhere = tmp_path / "nowhere.toml"
     for port, kind in ((ports[0], "http"), (ports[3], "raft")):
-        nowhere.write_text(config.read_text().replace(f"127.0.0.1:{port}", f"no.invalid:{port}"))
+        text = config.read_text().replace(f"127.0.0.1:{port}", f"no.invalid:{port}")
+        nowhere.write_text(f"{text}\n[auth]\nenabled = false\n")
         code, output = await run_server(nowhere, "a")
         assert code == 2, output
         assert f"node a, {kind}: no.invalid:{port} cannot be used" in output
@@ -396,10 +397,7 @@ async def test_node_with_corrupted_files_names_them_and_exits(
             await client.create(payload=number)
     await cluster.stop_node(name)
     folder = cluster.settings.data_dir(name)
-    journal = max(
-        (path for path in folder.rglob("*") if path.is_file() and path.stat().st_size > 64),
-        key=lambda path: path.stat().st_size,
-    )
+    journal = max(folder.rglob("journal-*"), key=lambda path: path.stat().st_size)
     content = bytearray(journal.read_bytes())
     content[len(content.rstrip(b"\0")) // 3] ^= 0xFF
     journal.write_bytes(content)
