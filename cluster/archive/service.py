@@ -391,7 +391,9 @@ class ArchiveService(Archive):
     def lacks_old_failures(self) -> bool:
         """Whether memory may have the only copy of some failures; see `write_back`."""
         state = self._state
-        is_unchecked = self.storage.summary.needs_write_back or not self.storage.is_open
+        # A virtual cluster's archive is new, and opens only when it is first used.
+        is_opening = not (self.storage.is_open or self._inline)
+        is_unchecked = self.storage.summary.needs_write_back or is_opening
         return is_unchecked and bool(state.dead or state.workflows.failed.by_id)
 
     def has_settled(self) -> bool:
