@@ -14,6 +14,9 @@ NonRetryable
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from timeball.client.durable.accepted import difference_of
 from timeball.client.handlers.outcomes import FailsEveryRun, RetriedAnyway
 from timeball.client.handlers.read_log import KEEP_IT
 from timeball.client.messages import ChildError
@@ -44,7 +47,21 @@ class CheckpointMismatch(RetriedAnyway):
     The attempt is retried, because another worker may have code that fits. It fails even if the
     handler catches this, and each later durable call, enqueue, message or stream item raises it
     again. Only the error about a message of the wrong type can be handled.
+
+    Attributes:
+        stored: The stored call, in words, such as "step 'charge'".
+        new: What the task does in its place, such as "step 'bill'" or "the end of the task".
+        difference: Identifies the difference, for an operator to accept. It is empty if the run
+            cannot go on, as when a stored value does not fit its type.
     """
+
+    def __init__(
+        self, message: str = "", *, stored: str = "", new: str = "", keys: Sequence[str] = ()
+    ) -> None:
+        super().__init__(message)
+        self.stored = stored
+        self.new = new
+        self.difference = difference_of(keys)
 
 
 class TransactionInDoubt(RetriedAnyway):
