@@ -156,7 +156,7 @@ class Trial:
         return (await client.cluster(consistency="strong")).term
 
     async def _produce(self, client: Client) -> None:
-        batch = [NewJob(queue=STEADY, schedule=After(_AHEAD_MS))] * _JOBS_PER_TICK
+        batch = [NewJob(queue=STEADY, schedule=After(delay_ms=_AHEAD_MS))] * _JOBS_PER_TICK
         while self._cancelling:
             self._report.steady_jobs += len(await client.create_many(batch))
             await asyncio.sleep(_TICK_S)

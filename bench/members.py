@@ -77,7 +77,7 @@ STEPS = {"split": (), "left": ("split",), "right": ("split",), "merge": ("left",
 """The steps of each workflow, with their parents."""
 
 
-@task(name="quarter_second", queue=PERIODIC_QUEUE, schedule=Every(250))
+@task(name="quarter_second", queue=PERIODIC_QUEUE, schedule=Every(interval_ms=250))
 async def quarter_second() -> None:
     """Run at an interval."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -51,7 +52,7 @@ async def _hoard(run: ExecutionContext) -> None:
     if sleep_ms := run.payload.get("sleep_ms"):
         for number in range(LARGE_CHECKPOINTS):
             await run.checkpoint(f"part {number}", _value, LARGE)
-        await run.sleep("hold", sleep_ms)
+        await run.sleep("hold", timedelta(milliseconds=sleep_ms))
         # The task must still be able to store this and end, although its queue has filled the
         # budget.
         await run.checkpoint("end", _value, "small")

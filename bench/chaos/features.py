@@ -150,7 +150,7 @@ class Features:
 
     async def _bulk(self, number: int) -> None:
         items = [f"runaway-{number}-{place}" for place in range(BATCH)]
-        await self._submit("bulk", RUNAWAY, items, "cancelled", schedule=After(3_600_000))
+        await self._submit("bulk", RUNAWAY, items, "cancelled", schedule=After(delay_ms=3_600_000))
         while True:
             with suppress(OutcomeUnknown):  # a second action finds nothing left to cancel
                 action = await self._client.start_bulk("cancel", queue=RUNAWAY)
@@ -173,7 +173,9 @@ class Features:
 
     async def _exceed_quota(self, number: int) -> None:
         items = [f"limited-{number}-{place}" for place in range(BATCH)]
-        accepted = await self._submit("quotas", LIMITED, items, "succeeded", schedule=After(200))
+        accepted = await self._submit(
+            "quotas", LIMITED, items, "succeeded", schedule=After(delay_ms=200)
+        )
         # The quota counts pending jobs. These are delayed, so none of the batch can make room.
         if accepted > QUOTA:
             self.expected.finding("quotas").violated(

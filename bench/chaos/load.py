@@ -117,7 +117,7 @@ class Submitter:
                 return 1
             case "cancelled":
                 # The job is far ahead, so that no outage lets it run before its cancel arrives.
-                later = workload.job(workload.UNWANTED, After(FAR_MS), RETRY)
+                later = workload.job(workload.UNWANTED, After(delay_ms=FAR_MS), RETRY)
                 (job_id,) = await self._answered(workload.UNWANTED, [later], single=True)
                 await self._cancelled(job_id)
                 return 1
@@ -134,7 +134,9 @@ class Submitter:
     def _one_shot(self) -> NewJob:
         rng = self._rng
         delay_ms = rng.randint(0, AHEAD_MS)
-        schedule: Schedule | None = rng.choice((After(delay_ms), At(wall_ms() + delay_ms), None))
+        schedule: Schedule | None = rng.choice(
+            (After(delay_ms=delay_ms), At(wall_ms() + delay_ms), None)
+        )
         label = rng.choices((workload.STREAM, workload.SLOW, workload.FLAKY), (90, 7, 3))[0]
         return workload.job(label, schedule, RETRY)
 
@@ -146,7 +148,7 @@ class Submitter:
         # cron expression must be one of its `CRON_PERIODS_MS`.
         if rng.random() < 0.5:
             return Cron("* * * * * *", until=until_ms, catch_up="all")
-        return Every(rng.choice((300, 700, 1_100)), until=until_ms, catch_up="all")
+        return Every(interval_ms=rng.choice((300, 700, 1_100)), until=until_ms, catch_up="all")
 
     async def _answered(self, label: str, jobs: list[NewJob], *, single: bool = False) -> list[str]:
         """Submit until acknowledged, and occasionally once more. Return the job ids."""

@@ -80,7 +80,7 @@ class Pressure:
         """Store the readers' page, and return the loops to run until `stop`."""
         parts = [self._fill(stop)] if self._fills else []
         if self._readers:
-            job = NewJob(queue=PAGES, payload={"data": LARGE}, schedule=After(86_400_000))
+            job = NewJob(queue=PAGES, payload={"data": LARGE}, schedule=After(delay_ms=86_400_000))
             page = [one.job_id for one in await client.create_many([job] * PAGE_JOBS)]
             parts.append(self._run_readers(client, page, stop))
         return parts
@@ -102,7 +102,9 @@ class Pressure:
     async def _fill(self, stop: asyncio.Event) -> None:
         """Keep as many tasks unfinished as would take twice the budget, and add large jobs."""
         task = NewJob(queue=HOARD, payload={"sleep_ms": HOLD_MS}, retry=RETRY)
-        large = NewJob(queue=HOARD, payload={"data": LARGE}, schedule=After(HOLD_MS), retry=RETRY)
+        large = NewJob(
+            queue=HOARD, payload={"data": LARGE}, schedule=After(delay_ms=HOLD_MS), retry=RETRY
+        )
         async with Client(self._cluster.client_urls, timeout_ms=SUBMIT_MS) as client:
             while not stop.is_set():
                 await asyncio.sleep(1)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable
+from datetime import timedelta
 from pathlib import Path
 from statistics import median
 
@@ -80,7 +81,7 @@ async def nap() -> float:
     run = current_execution()
     # A replay runs the function again from the top, so the clock is read in checkpoints.
     began = await run.checkpoint("before", _now)
-    await run.sleep("nap", SLEEP_S * 1_000)
+    await run.sleep("nap", timedelta(milliseconds=SLEEP_S * 1_000))
     return await run.checkpoint("after", _now) - began - SLEEP_S
 
 

@@ -124,7 +124,7 @@ async def fulfil(order: int, gate: str) -> str:
     if _setup.release > 1:
         fee = await run.checkpoint("fee", _charge, order, "fee", "")
         _record("stored", order, "fee", fee.id)
-    await run.sleep("cooling off", SLEEP_MS)
+    await run.sleep("cooling off", timedelta(milliseconds=SLEEP_MS))
     _record("woke", order)
     approval = await run.receive("approval", Approval, timeout_ms=timedelta(days=7))
     parcel = await run.call("ship", ship.step(order, charge.id))
@@ -134,7 +134,7 @@ async def fulfil(order: int, gate: str) -> str:
 @task
 async def hibernate(duration_ms: int) -> None:
     """Sleep."""
-    await current_execution().sleep("winter", duration_ms)
+    await current_execution().sleep("winter", timedelta(milliseconds=duration_ms))
 
 
 async def work(setup: WorkerSetup) -> None:

@@ -8,6 +8,7 @@ response.
 from __future__ import annotations
 
 import asyncio
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -41,7 +42,9 @@ class Handlers:
             case workload.DURABLE:
                 # The demo counts these records, to show that no replay runs the function again.
                 await context.checkpoint("charge", self._record_start, context, workload.CHECKPOINT)
-                await context.sleep("cooling off", workload.DURABLE_SLEEP_MS)
+                await context.sleep(
+                    "cooling off", timedelta(milliseconds=workload.DURABLE_SLEEP_MS)
+                )
                 return {"approved_by": await context.receive("approval", str)}
             case workload.FLAKY if context.attempt <= workload.FLAKY_FAILURES:
                 raise ConnectionError(f"attempt {context.attempt}: a required service is down")

@@ -70,7 +70,8 @@ async def submit_base_load(client: RecordingClient, now_ms: int, end_ms: int) ->
     delays = [500 + place * (span_ms - 500) // DELAYED_JOBS for place in range(DELAYED_JOBS)]
     # Absolute and relative times alternate, so that the rule `early` checks both.
     schedules = [
-        At(now_ms + delay) if place % 2 else After(delay) for place, delay in enumerate(delays)
+        At(now_ms + delay) if place % 2 else After(delay_ms=delay)
+        for place, delay in enumerate(delays)
     ]
     await client.submit(DELAYED, [job(DELAYED, schedule) for schedule in schedules])
     second_ms = math.ceil(now_ms / 1000) * 1000
@@ -79,8 +80,8 @@ async def submit_base_load(client: RecordingClient, now_ms: int, end_ms: int) ->
     every_second = Cron("* * * * * *", until=until_ms, catch_up="all")
     every_other = Cron("*/2 * * * * *", until=until_ms, catch_up="all")
     await client.submit(CRON, [job(CRON, every_second), job(CRON, every_other)])
-    quarter = Every(250, anchor=second_ms - 125, until=until_ms, catch_up="all")
-    drifting = Every(410, until=until_ms, catch_up="all")
+    quarter = Every(interval_ms=250, anchor=second_ms - 125, until=until_ms, catch_up="all")
+    drifting = Every(interval_ms=410, until=until_ms, catch_up="all")
     await client.submit(INTERVAL, [job(INTERVAL, quarter), job(INTERVAL, drifting)])
 
 
@@ -95,7 +96,10 @@ async def submit_workflow(client: RecordingClient) -> str:
 
     def step(*after: str, delay_ms: int = 0) -> NewStep:
         return NewStep(
-            payload={"label": STEP}, schedule=After(delay_ms), retry=QUICK_RETRY, after=after
+            payload={"label": STEP},
+            schedule=After(delay_ms=delay_ms),
+            retry=QUICK_RETRY,
+            after=after,
         )
 
     steps = {"split": step()}

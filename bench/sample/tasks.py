@@ -51,7 +51,7 @@ async def charge_card(order: int, cents: int, card: str) -> dict[str, object]:
         log.warning("the gateway responded with 402")
         raise CardDeclined(f"the card of order {order} has expired")
     if random.random() < 0.03:
-        raise RetryLater(5_000, "the gateway's rate limit is reached")
+        raise RetryLater(after_ms=5_000, message="the gateway's rate limit is reached")
     return {"charge": f"ch_{order}", "cents": cents}
 
 

@@ -44,7 +44,9 @@ def timetables(label: str, count: int, until_ms: int) -> list[Schedule]:
     crons = _CRON[label]
     return [
         # An anchor on a full minute in the past gives an interval the same times as cron.
-        Every(period_ms, anchor=until_ms // 60_000 * 60_000 - 86_400_000, until=until_ms)
+        Every(
+            interval_ms=period_ms, anchor=until_ms // 60_000 * 60_000 - 86_400_000, until=until_ms
+        )
         if place % 3 == 2
         else Cron(crons[place % len(crons)], ZONES[place % len(ZONES)], until=until_ms)
         for place in range(count)

@@ -88,7 +88,9 @@ class _Filler:
         for first in range(0, share, MAX_BATCH):
             numbers = range(first, min(first + MAX_BATCH, share))
             jobs = [NewJob(queue=queue, task=f"task-{n % TASKS}", payload=n) for n in numbers]
-            later = [replace(job, schedule=After(DAY_MS + job.payload * 100)) for job in jobs]
+            later = [
+                replace(job, schedule=After(delay_ms=DAY_MS + job.payload * 100)) for job in jobs
+            ]
             await self._client.create_many(later)
             await self._client.create_many(jobs)
             left = len(jobs)

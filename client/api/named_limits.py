@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 from msgspec import UNSET, UnsetType
@@ -12,8 +12,9 @@ from timeball.client import messages
 from timeball.client.api import facts
 from timeball.client.api.base import BaseClient, log_warnings, segment
 from timeball.client.definitions.named_limits import AnyLimit, name_and_key
-from timeball.client.definitions.times import Duration, duration_ms
+from timeball.client.definitions.times import duration_ms
 from timeball.client.messages import Consistency, LimitList, LimitView, RateLimit
+from timeball.client.messages.durations import refuse_number
 from timeball.client.transport.encoding import encode_request
 from timeball.client.transport.flow import HttpCall, Repeat
 
@@ -109,7 +110,7 @@ class LimitCalls(BaseClient):
 
     @facts.changes(takes="limit")
     async def hold_limit(
-        self, limit: AnyLimit, until: Duration | datetime, *, key: object = UNSET
+        self, limit: AnyLimit, until: timedelta | datetime, *, key: object = UNSET
     ) -> LimitView:
         """Start nothing that uses the limit or the key for a duration, or until a datetime.
 
@@ -118,6 +119,7 @@ class LimitCalls(BaseClient):
         name, text = name_and_key(limit, key)
         when: dict[str, Any] = {"until": until}
         if not isinstance(until, datetime):
+            refuse_number(until, "hold_limit")
             # The cluster adds the delay to its own clock. It rejects a negative one, which a
             # computed wait may be.
             when = {"delay_ms": max(duration_ms(until, "until"), 0)}

@@ -20,7 +20,6 @@ from timeball.client.api.client import Client
 from timeball.client.api.proxy import ProxyTarget
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.definitions.headers import headers_in, is_reserved
-from timeball.client.definitions.likely_seconds import checks_delay
 from timeball.client.definitions.sensitive import Masker, arguments_in, names_in
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import LeaseLost
@@ -29,7 +28,7 @@ from timeball.client.handlers.durable_methods import BATCH_NOTE, Durable, Durabl
 from timeball.client.handlers.enqueue_log import Enqueues
 from timeball.client.handlers.limit_methods import RunLimits
 from timeball.client.messages import Delivery, NewStep, StepContext, clip
-from timeball.client.messages.durations import either
+from timeball.client.messages.durations import duration_first, either
 from timeball.client.runtime.mistakes import is_called_by_user, report_to_test
 from timeball.client.runtime.running import EXECUTION
 from timeball.client.workflows.follow_ups import FollowUp, FollowUps
@@ -56,11 +55,11 @@ NON_RETRYABLE_MARK = "_timeball_non_retryable"
 class RetryLater(Exception):
     """Raise this in a handler to fail the attempt and retry later: `RetryLater(timedelta(…))`.
 
-    The delay (not negative; a number is milliseconds) replaces the retry policy's. The attempt
+    The delay (not negative) replaces the retry policy's. The attempt
     still counts towards `max_attempts`; to poll, raise `Snooze` instead.
     """
 
-    @checks_delay
+    @duration_first
     def __init__(
         self, after_ms: Duration | None = None, message: str = "", *, after: timedelta | None = None
     ) -> None:
@@ -135,6 +134,7 @@ class Signal:
             with self.calling(partial(post, asyncio.get_running_loop(), event.set)):
                 await event.wait()
 
+    @duration_first
     def wait_in_thread(
         self, timeout_ms: Duration | None = None, *, timeout: timedelta | None = None
     ) -> bool:

@@ -1,21 +1,47 @@
-"""The plain names of durations, such as `timeout` for `timeout_ms`. They take only a timedelta.
+"""How a duration is written: as a timedelta, or as a number under a keyword that ends in `_ms`.
 
-A plain name is replaced where it is written, so all other code knows only the `…_ms` names.
+Any other number is refused, because Timeball counts in milliseconds and most libraries in seconds.
+A plain name, such as `timeout` for `timeout_ms`, is replaced where it is written, so all other code
+knows only the `…_ms` names.
 """
 
+import functools
 import inspect
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import msgspec
 
 from timeball.client.messages.hints import refuse_keywords
 
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
 
 _IRREGULAR = {"initial_delay": "initial_ms", "max_delay": "max_ms"}
 """Any other plain name is the `…_ms` name without that suffix."""
+
+
+def refuse_number(value: object, what: str) -> None:
+    """Raise TypeError for a number that was given as a duration. Only 0 needs no unit."""
+    if isinstance(value, int | float) and value:
+        raise TypeError(
+            f"{what}: the number {value} has no unit; pass a timedelta, such as "
+            f"timedelta(seconds={value}) or timedelta(milliseconds={value})"
+        )
+
+
+def duration_first(method: F) -> F:
+    """Refuse a number as the first argument of a method, unless its keyword names the unit."""
+    what = method.__qualname__.removesuffix(".__init__")
+
+    @functools.wraps(method)
+    def checked(self: object, *args: Any, **keywords: Any) -> Any:
+        if args:
+            refuse_number(args[0], what)
+        return method(self, *args, **keywords)
+
+    return cast("F", checked)
 
 
 def either(name: str, plain: timedelta | None, other: T, other_name: str = "") -> timedelta | T:
@@ -27,8 +53,6 @@ def either(name: str, plain: timedelta | None, other: T, other_name: str = "") -
         return other
     if other is not None:
         raise TypeError(f"pass either {name} or {other_name or name + '_ms'}, not both")
-    # A number would have no unit: Timeball's other names take milliseconds, and most libraries
-    # seconds.
     if not isinstance(plain, timedelta):
         example = plain if isinstance(plain, int | float) else 30
         raise TypeError(
@@ -54,7 +78,28 @@ def with_ms_names(keywords: Mapping[str, Any], known: Collection[str]) -> dict[s
     return renamed
 
 
-class PlainDurations(msgspec.StructMeta):
+class NamedUnits(msgspec.StructMeta):
+    """The metaclass of messages whose `…_ms` fields take a number only by keyword."""
+
+    if not TYPE_CHECKING:
+
+        def __init__(cls, *args, **keywords):  # noqa: N805 - this is a metaclass
+            super().__init__(*args, **keywords)
+            cls.__reduce__ = _reduce_to_keywords
+
+        def __call__(cls, *args, **keywords):  # noqa: N805 - this is a metaclass
+            for name, value in zip(cls.__match_args__, args, strict=False):
+                if name.endswith("_ms"):
+                    refuse_number(value, cls.__name__)
+            return super().__call__(*args, **keywords)
+
+
+def _reduce_to_keywords(message: msgspec.Struct) -> tuple[Any, ...]:
+    """Serve `pickle` and `deepcopy`, for which msgspec would pass the fields by position."""
+    return functools.partial(type(message), **msgspec.structs.asdict(message)), ()
+
+
+class PlainDurations(NamedUnits):
     """The metaclass of messages whose constructors also take the plain names of their fields."""
 
     if not TYPE_CHECKING:  # type checkers read the `__init__` stub of each class

@@ -6,6 +6,7 @@ from typing import Annotated, Any, Protocol, TypedDict
 from msgspec import Meta
 
 from timeball.client.messages.base import MAX_BATCH, MAX_DELAY_MS, Duration, NamedQueue, Request
+from timeball.client.messages.durations import NamedUnits
 from timeball.client.messages.named_limits import LimitUses
 from timeball.client.messages.schedules import Retry
 
@@ -26,7 +27,7 @@ Tags = Annotated[tuple[Tag, ...], Meta(max_length=MAX_TAGS)]
 ExpiresAfter = Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)]
 
 
-class Batch(Request, frozen=True, omit_defaults=True):
+class Batch(Request, frozen=True, omit_defaults=True, metaclass=NamedUnits):
     """Has up to `size` jobs delivered together, at most `wait_ms` after the first of them is due.
 
     They have the same queue, task and `key`.

@@ -131,7 +131,7 @@ class BatchTask(Task[[T], R]):
                 f"{self.name}: each item needs a string, a number or similar data in "
                 f"{', '.join(map('.'.join, self._per))}, which its batches are per ({error!r})"
             ) from None
-        return {**options, "batch": Batch(batch.size, batch.wait_ms, key)}
+        return {**options, "batch": Batch(batch.size, wait_ms=batch.wait_ms, key=key)}
 
     def _handler(self, run_in: RunIn | None) -> Callable[[ExecutionContext], Any]:
         alone = super()._handler(run_in)
@@ -334,11 +334,11 @@ def checked_batch(size: object, wait: object, per: object) -> tuple[Batch, tuple
     if not 0 <= wait_ms <= MAX_DELAY_MS:
         raise ValueError(f"the wait of a batch is out of range, got {wait!r}")
     if per is None:
-        return Batch(size, wait_ms), ()
+        return Batch(size, wait_ms=wait_ms), ()
     paths = tuple(per) if isinstance(per, list | tuple) else (per,)
     if not all(isinstance(path, str) and path for path in paths):
         raise TypeError(f'per takes names of fields of the item, such as "index"; got {per!r}')
-    return Batch(size, wait_ms), paths
+    return Batch(size, wait_ms=wait_ms), paths
 
 
 def _handle_plain(task: BatchTask[Any, Any], alone: Any, context: ExecutionContext) -> object:

@@ -13,7 +13,6 @@ from operator import getitem
 from typing import Any, TypedDict
 
 from timeball.client.api.job_keywords import CreateKeywords, JobKeywords, job_fields
-from timeball.client.definitions.likely_seconds import warn_if_seconds
 from timeball.client.definitions.times import Duration, is_bare_schedule, normalized, spelling_hint
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.executors import RunIn
@@ -24,7 +23,6 @@ from timeball.client.messages import (
     After,
     At,
     Debounce,
-    Every,
     Idempotency,
     NewJob,
     Reaction,
@@ -178,7 +176,6 @@ def checked_options(
     allowed = [*TaskOptions.__annotations__, *others, *(options.keys() & {"request_id"})]
     fields = job_fields(options, allowed, caller)
     _check_retry(options.get("retry"), caller)
-    check_interval(options.get("schedule"), task)
     if (reacting := options.get("on_end")) is not None and not isinstance(reacting, Reaction):
         # `definition` imports this module, so `Task` cannot be named here.
         if not hasattr(reacting, "_as_reaction"):
@@ -219,15 +216,6 @@ def check_schedule(schedule: object, task: str) -> None:
             f"task {task!r}: schedule takes Every(timedelta(...)), Cron(...), After(...) or "
             f"At(...), got {schedule!r}{spelling_hint(schedule)}"
         )
-
-
-def check_interval(schedule: object, task: str) -> None:
-    """Warn of `Every(3600)` and `After(60)`, where nothing names the unit."""
-    if not isinstance(schedule, Every | After):
-        return
-    number = schedule.interval_ms if isinstance(schedule, Every) else schedule.delay_ms
-    if number and not isinstance(number, timedelta):
-        warn_if_seconds(number, f"task {task!r}: {type(schedule).__name__}({number})")
 
 
 def warn_if_refused(options: Mapping[str, Any], task: str) -> None:

@@ -106,7 +106,7 @@ def timetables(
                 await getattr(self, f"_{action}")()
 
     def schedule(rng: random.Random, now_ms: int) -> Every:
-        return Every(500, anchor=now_ms - rng.randint(0, 1_000), **options)
+        return Every(interval_ms=500, anchor=now_ms - rng.randint(0, 1_000), **options)
 
     patches = [(timekeeper.Timekeeper, "_act", act), (timekeeper, "new_schedule", schedule)]
     patches += [misbehaving(rate), (run, "SETTLE_S", settle_s)]

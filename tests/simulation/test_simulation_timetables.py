@@ -204,11 +204,15 @@ def test_job_keeps_its_earlier_schedules_when_its_timekeeper_starts_over():
 
 
 def test_reference_schedule_arithmetic_gives_the_expected_nominal_times():
-    assert beats(Every(700, anchor=1_000), 0, 2_500) == [1_000, 1_700, 2_400]
-    assert beats(Every(700, anchor=1_000), 1_000, 2_400) == [1_700, 2_400]
+    assert beats(Every(interval_ms=700, anchor=1_000), 0, 2_500) == [1_000, 1_700, 2_400]
+    assert beats(Every(interval_ms=700, anchor=1_000), 1_000, 2_400) == [1_700, 2_400]
     assert beats(Cron("*/5 * * * * *"), 5_000, 15_000) == [10_000, 15_000]
     union = Union(
-        [EveryRule(2_000, anchor=0), CronRule("*/5 * * * * *"), AtRule([9_000, 10_000])],
+        [
+            EveryRule(interval_ms=2_000, anchor=0),
+            CronRule("*/5 * * * * *"),
+            AtRule([9_000, 10_000]),
+        ],
         start=4_000,
         until=12_000,
         exclude=[WindowExcluded("6-8 * * * * *")],

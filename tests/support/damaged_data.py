@@ -104,7 +104,7 @@ class Past(StateObserver):
         await asyncio.sleep(5)
         client = nodes.client()
         for number in range(6):
-            await client.create(queue="ticks", schedule=Every(3_600_000))
+            await client.create(queue="ticks", schedule=Every(interval_ms=3_600_000))
             await nodes.run(30, error="Broken", batch=10)
             await nodes.run(30, batch=10)
             for _ in range(3):

@@ -27,7 +27,7 @@ def misbehave(context):
         case "leaves":
             raise SystemExit(3)
         case "later":
-            raise RetryLater(250)
+            raise RetryLater(after_ms=250)
         case "poison":
             raise NonRetryable("never")
         case "unkept":
@@ -39,7 +39,7 @@ def obedient(context):
     """Work in small steps until interrupted."""
     for _ in range(3_000):
         context.raise_if_cancelled()
-        context.interrupted.wait_in_thread(10)
+        context.interrupted.wait_in_thread(timeout_ms=10)
     return "not interrupted"
 
 
@@ -48,7 +48,7 @@ def report_and_wait(context):
     for number in range(2_000):
         context.progress(number)
     context.progress("last")
-    context.interrupted.wait_in_thread(30_000)
+    context.interrupted.wait_in_thread(timeout_ms=30_000)
     context.raise_if_cancelled()
 
 

@@ -20,7 +20,7 @@ from timeball.client.messages import (
 from timeball.client.messages.backup import ARCHIVE, BackupDecoder
 
 ONCE = Retry(1)
-HOURLY = Every(3_600_000)
+HOURLY = Every(interval_ms=3_600_000)
 _ZSTD_FRAME = re.compile(re.escape(zstandard.FRAME_HEADER))
 
 

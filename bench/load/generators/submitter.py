@@ -30,7 +30,7 @@ from timeball.client.messages import At, Every, LimitUse
 NUMBER_SAMPLE = 7_000_000_007
 DUE_SAMPLE_MS = 2**48 + 0x0102_0304_0506
 """Values that no other part of an encoded job contains."""
-DAILY = Every(86_400_000, DUE_SAMPLE_MS, overlap="skip", max_runs=2)
+DAILY = Every(interval_ms=86_400_000, anchor=DUE_SAMPLE_MS, overlap="skip", max_runs=2)
 """It ends, so that it does not stay in an existing cluster."""
 KEY_CHARACTERS = 36
 OK = (200, 201)

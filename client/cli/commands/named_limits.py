@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 import click
@@ -100,8 +100,10 @@ _add_change("pause", "Start nothing that uses a limit or a key. Running jobs con
 _add_change("resume", "End the pause and the hold of a limit or a key.")
 
 
-def _parse_until(text: str) -> int | datetime:
-    return datetime.fromisoformat(text) if re.match(r"[0-9]{4}-", text) else parse_duration(text)
+def _parse_until(text: str) -> timedelta | datetime:
+    if re.match(r"[0-9]{4}-", text):
+        return datetime.fromisoformat(text)
+    return timedelta(milliseconds=parse_duration(text))
 
 
 @limits.command()
@@ -109,7 +111,7 @@ def _parse_until(text: str) -> int | datetime:
 @click.argument("until", type=Parsed("duration|time", _parse_until))
 @_key
 @with_client
-def hold(cli: CliContext, /, name: str, until: int | datetime, key: dict[str, Any]) -> None:
+def hold(cli: CliContext, /, name: str, until: timedelta | datetime, key: dict[str, Any]) -> None:
     """Start nothing that uses a limit or a key for a duration such as 10m, or until a timestamp."""
     _run(cli, name, lambda client: client.hold_limit(name, until, **key))
 

@@ -58,7 +58,9 @@ def show(cli: CliContext, /, name: str, **filters: Any) -> None:
 def enqueue(cli: CliContext, /, name: str, args: str, delay_ms: int | None, **given: Any) -> None:
     """Create a job of a task, with the options in the task's code."""
     # An option that is left out keeps the value that the task's code declares.
-    options = only_given({**given, "schedule": None if delay_ms is None else After(delay_ms)})
+    options = only_given(
+        {**given, "schedule": None if delay_ms is None else After(delay_ms=delay_ms)}
+    )
     values = read_json(args, "--args")
     cli.run(lambda client: client.enqueue_task(name, values, **options), format_created)
 

@@ -128,7 +128,12 @@ def _schedule(given: dict[str, Any]) -> Schedule | None:
     if "after_ms" in when and len(when) > 1:
         raise click.UsageError(f"{_names(when, 'and')} are mutually exclusive")
     if interval := _interval_options(given, when, zone):
-        return Every(when.get("every", [0])[0], anchor, **interval, **_with_exclusions(given, zone))
+        return Every(
+            interval_ms=when.get("every", [0])[0],
+            anchor=anchor,
+            **interval,
+            **_with_exclusions(given, zone),
+        )
     if anchor is not None and "every" not in when:
         raise click.UsageError("--anchor requires --every")
     if zone is not None and not {"cron", "exclude_dates", "exclude_windows"} & {*when, *given}:
@@ -140,9 +145,12 @@ def _schedule(given: dict[str, Any]) -> Schedule | None:
             f"{_names(given, 'and')} can only be used with --every, --cron or --at"
         )
     if "after_ms" in when:
-        return After(when["after_ms"])
+        return After(delay_ms=when["after_ms"])
     rules: list[EveryRule | CronRule | AtRule] = [
-        *(EveryRule(interval_ms, anchor) for interval_ms in when.get("every", ())),
+        *(
+            EveryRule(interval_ms=interval_ms, anchor=anchor)
+            for interval_ms in when.get("every", ())
+        ),
         *(CronRule(expression, zone or "UTC") for expression in when.get("cron", ())),
         *([AtRule(list(when["at"]))] if "at" in when else []),
     ]
@@ -194,7 +202,7 @@ def _combine(rules: list[EveryRule | CronRule | AtRule], common: dict[str, Any])
         case [AtRule(times=[time])] if not common:
             return At(time)
         case [EveryRule(interval_ms=interval_ms, anchor=anchor)]:
-            return Every(interval_ms, anchor, **common)
+            return Every(interval_ms=interval_ms, anchor=anchor, **common)
         case [CronRule(expression=expression, time_zone=time_zone)]:
             return Cron(expression, time_zone, **common)
         case _:

@@ -22,7 +22,7 @@ from timeball.client.runners.job_command import Command
 
 Table = dict[str, Any]
 
-_DEFAULT_JOB = messages.JobPut(schedule=messages.Every(1_000))
+_DEFAULT_JOB = messages.JobPut(schedule=messages.Every(interval_ms=1_000))
 
 
 def write_schedule_file(owner: str, schedules: Iterable[messages.ScheduleView]) -> str:

@@ -17,9 +17,9 @@ app = App("shop")
 TIME = datetime(2090, 1, 1, tzinfo=UTC)
 RETRY = m.Retry(3, non_retryable_errors=("KeyError",))
 EXCLUDED = [m.DatesExcluded([date(2091, 1, 1)]), m.WindowExcluded("* 1 * * *")]
-RULES = [m.EveryRule(3_600_000), m.CronRule("@daily"), m.AtRule([TIME])]
+RULES = [m.EveryRule(interval_ms=3_600_000), m.CronRule("@daily"), m.AtRule([TIME])]
 TIMETABLES = [
-    m.Every(60_000, start=TIME),
+    m.Every(interval_ms=60_000, start=TIME),
     m.Cron("0 3 * * *", "Europe/Berlin", start=TIME, exclude=EXCLUDED),
     m.Union(RULES, start=TIME, max_runs=2),
 ]
@@ -81,9 +81,11 @@ async def fulfil() -> None:
 
 async def creates(client):
     """Each create has a request checksum, and an idempotency fingerprint or a debounce digest."""
-    variants = [{"schedule": each} for each in (None, m.At(TIME), m.After(1_000), *TIMETABLES)]
+    variants = [
+        {"schedule": each} for each in (None, m.At(TIME), m.After(delay_ms=1_000), *TIMETABLES)
+    ]
     variants += [OPTIONS, {"idempotency": m.Idempotency(scope="queue"), "expires_at": TIME}]
-    variants += [{"debounce": m.Debounce("k", 1_000, per="order")}]
+    variants += [{"debounce": m.Debounce("k", delay_ms=1_000, per="order")}]
     for number, options in enumerate(variants):
         keys = {"idempotency_key": f"key {number}", "request_id": f"request {number}"}
         await client.create(queue="q", payload=ship.envelope(ORDER), **keys, **options)

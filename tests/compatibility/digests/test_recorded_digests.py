@@ -30,7 +30,7 @@ def test_sample_application_has_the_digests_of_every_release():
 @pytest.mark.parametrize(
     "value",
     [
-        m.JobPut(schedule=m.Every(1_000), priority=1),
+        m.JobPut(schedule=m.Every(interval_ms=1_000), priority=1),
         m.NewJob(),
         m.NewTaskJob(),
         m.Cron("@daily"),
@@ -56,7 +56,7 @@ def test_new_fields_change_the_canonical_form_only_if_they_are_set(value):
     assert form(grown(**fields, new_3=0)) != form(value)
 
 
-@pytest.mark.parametrize("schedule", [m.At(1), m.After(1)])
+@pytest.mark.parametrize("schedule", [m.At(1), m.After(delay_ms=1)])
 def test_checksum_of_a_one_time_job_equals_that_of_its_canonical_form(schedule):
     """`JobParser.build` hashes the struct, which is faster. That is right only while this holds."""
     job = m.NewJob(

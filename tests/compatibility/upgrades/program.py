@@ -9,6 +9,7 @@ schedules      prints the schedules
 import asyncio
 import json
 import sys
+from datetime import timedelta
 from pathlib import Path
 
 import timeball
@@ -31,7 +32,7 @@ async def double_later(number: int) -> list:
     """Workers of two releases may share its run."""
     run = current_execution()
     doubled = await run.checkpoint("double", lambda: 2 * number)
-    await run.sleep("pause", 2_000)
+    await run.sleep("pause", timedelta(seconds=2))
     return [doubled, CODE]
 
 

@@ -37,7 +37,7 @@ def add(email):
 def count() -> int:
     return Order.objects.count()
 
-@timeball_task(queue="django-commands", schedule=Every(86_400_000))
+@timeball_task(queue="django-commands", schedule=Every(interval_ms=86_400_000))
 def daily() -> None: ...
 """
 ENQUEUE = """

@@ -56,7 +56,8 @@ async def project(tmp_path, shared_cluster):
 async def test_dev_command_runs_a_periodic_task_shows_failures_and_reloads(project):
     five_lines = (
         "from timeball.client import Every, task\n\n"
-        "@task(schedule=Every(500))\ndef tick():\n    raise ValueError('first\\nversion')\n"
+        "@task(schedule=Every(interval_ms=500))\n"
+        "def tick():\n    raise ValueError('first\\nversion')\n"
     )
     project.write(five_lines)
     dev = await project.run(f"dev tasks --base-port {free_dev_port()}")

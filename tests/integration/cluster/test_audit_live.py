@@ -31,7 +31,7 @@ async def test_audit_log_has_each_acknowledged_action_once_after_a_failover_and_
 
     cluster, started = RealCluster.in_directory(tmp_path), asyncio.Event()
     async with cluster, ADMIN.client(cluster.urls, timeout_ms=120_000) as client:
-        later = After(3_600_000)
+        later = After(delay_ms=3_600_000)
         jobs = [await client.create(queue="mail", payload=CALL, schedule=later) for _ in range(30)]
         leader = await cluster.leader()
         follower = [

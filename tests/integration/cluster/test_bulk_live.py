@@ -30,7 +30,7 @@ def use_the_commands(url):
         return result.output
 
     with DEVELOPER.sync_client(url) as client:
-        later = After(3_600_000)
+        later = After(delay_ms=3_600_000)
         jobs = [NewJob(queue="mail", task=task, schedule=later) for task in "aab"]
         job_id = client.create_many(jobs)[0].job_id
         assert "exactly one of JOB_ID" in run("job cancel --yes", code=2)

@@ -69,11 +69,11 @@ async def test_leader_clock_ten_years_ahead_does_not_make_jobs_fire_early(
 ) -> None:
     cluster = RealCluster.in_directory(tmp_path / "cluster")
     async with cluster, WORKER.client(cluster.urls) as client:
-        await client.create(queue="next-week", schedule=After(WEEK_MS))
-        await client.create(queue="recurring", schedule=Every(500))
+        await client.create(queue="next-week", schedule=After(delay_ms=WEEK_MS))
+        await client.create(queue="recurring", schedule=Every(interval_ms=500))
         wrong = await cluster.leader()
         set_clock(wrong, DECADE_S)
-        during = await client.create(queue="delayed", schedule=After(1_000))
+        during = await client.create(queue="delayed", schedule=After(delay_ms=1_000))
         assert await claimed(client, "next-week", wait_ms=1_500) == []
         async with asyncio.timeout(20):
             while True:
@@ -99,11 +99,11 @@ async def test_log_time_in_the_future_is_reported_and_fixed_by_repair_time(
     cluster = RealCluster.in_directory(tmp_path / "cluster", names=("a",))
     url = cluster.url("a")
     async with cluster, WORKER.client(url) as client:
-        next_week = await client.create(queue="next-week", schedule=After(WEEK_MS))
+        next_week = await client.create(queue="next-week", schedule=After(delay_ms=WEEK_MS))
         set_clock("a", DECADE_S)
-        await client.create(queue="recurring", schedule=Every(200))
+        await client.create(queue="recurring", schedule=Every(interval_ms=200))
         set_clock("a", 0)
-        delayed = await client.create(queue="delayed", schedule=After(200))
+        delayed = await client.create(queue="delayed", schedule=After(delay_ms=200))
     async with cluster, WORKER.client(url) as client:
         await cluster.caught_up()
         status, problem = await get(f"{url}/readyz")

@@ -121,7 +121,7 @@ async def run_jobs(client, count):
 
 async def measure_lag(client, lags_ms):
     while True:
-        await client.create(queue="steady", schedule=After(50))
+        await client.create(queue="steady", schedule=After(delay_ms=50))
         run = await Run.claim(client, "steady")
         lags_ms.append(time.time_ns() // 1_000_000 - run.delivery.due_ms)
         await run.complete()

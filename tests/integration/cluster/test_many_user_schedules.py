@@ -34,7 +34,7 @@ async def deploy(client, task):
 def named_job(task, user):
     """What `put_schedule` sends, for a request with many."""
     is_frequent = user % (COUNT // FREQUENT) == 0
-    often = Every(2_000, catch_up="all", overlap="allow")
+    often = Every(interval_ms=2_000, catch_up="all", overlap="allow")
     job = schedules._job(task, often if is_frequent else Cron("0 0 29 2 *"), (user,), {})
     put = messages.JobPut(**job, of_task=schedule_lookups.of_task(task, str(user)))
     return messages.NamedJob(schedule_job_name(task.queue, str(user)), put)

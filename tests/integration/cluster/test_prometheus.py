@@ -131,7 +131,7 @@ async def test_the_dashboard_and_the_alerts_work_on_a_real_cluster(tmp_path):
         prometheus(tmp_path / "prometheus", cluster, key) as api,
         Client(cluster.urls, api_key=cluster.api_key, ca_file=cluster.ca_file) as client,
     ):
-        await client.create(queue="mail", schedule=messages.After(3_600_000))
+        await client.create(queue="mail", schedule=messages.After(delay_ms=3_600_000))
         await values(api, 'count(timeball_queue_attempts_total{outcome="failed"} == 0) == 3')
         while (await client.cluster()).feature_level < SUPPORTED_LEVEL:  # noqa: ASYNC110
             await asyncio.sleep(0.05)

@@ -48,7 +48,7 @@ async def test_dev_and_an_exec_worker_run_a_job_without_linux_only_calls(tmp_pat
     async with timeball("dev", "--data", str(tmp_path), "--base-port", str(http_ports[0])) as dev:
         await dev.stdout.readuntil(b"Ctrl-C")
         async with Client(urls) as client, timeball("worker", "--exec", "cat", "--url", urls[0]):
-            job = await client.create(payload={"n": 1}, schedule=After(200))
+            job = await client.create(payload={"n": 1}, schedule=After(delay_ms=200))
             execution = await client.wait(job.execution_id, wait_ms=60_000)
     assert (execution.state, execution.result) == ("succeeded", {"n": 1})
     assert execution.attempts[0].started_at >= execution.nominal_at

@@ -106,7 +106,7 @@ async def test_nginx_keeps_an_encoded_name_as_one_path_segment(proxy):
 async def test_nginx_does_not_buffer_the_event_stream(proxy, session):
     async with session.get(f"{proxy}/v1/events?queue=nginx-events") as stream:
         async with TESTER.client(proxy) as client:
-            await client.create(queue="nginx-events", schedule=After(3_600_000))
+            await client.create(queue="nginx-events", schedule=After(delay_ms=3_600_000))
         async with asyncio.timeout(30):
             await stream.content.readuntil(b"execution.created")
 

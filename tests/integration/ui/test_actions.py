@@ -124,7 +124,7 @@ async def click(tab, action, label, subject):
 async def test_action_changes_only_its_subject(cluster, client, open_tab, action, interface, cell):
     queue = next(QUEUES)
     own = report.with_options(queue=queue)
-    daily = Every(DAY_MS, overlap="allow")
+    daily = Every(interval_ms=DAY_MS, overlap="allow")
     schedule = (
         await client.put_job(queue, schedule=daily, queue=queue, payload=own.envelope())
     ).job_id

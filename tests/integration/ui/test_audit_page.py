@@ -22,7 +22,7 @@ async def with_dropped_entries(route):
 
 
 async def test_a_page_shows_audit_entries_as_text_and_reveals_nothing(admin, client):
-    job = await client.create(queue="audited", payload=CALL, schedule=After(3_600_000))
+    job = await client.create(queue="audited", payload=CALL, schedule=After(delay_ms=3_600_000))
     await client.pause_execution(job.execution_id, reason=REASON)
     await admin.go(f"executions/{job.execution_id}")
     entries = admin.page.get_by_role("table", name="Audit log")

@@ -39,9 +39,11 @@ async def test_each_state_has_a_count_and_selected_rows_are_acted_on(admin, clie
     held = await claim(client, "mail", 123)
     await client.complete([Success(*hold) for hold in held[:120]])
     await client.fail([Failure(*hold, "KeyError", "boom") for hold in held[120:]])
-    await client.create_many([NewJob(queue="mail", schedule=After(LATER_MS))] * 150)
+    await client.create_many([NewJob(queue="mail", schedule=After(delay_ms=LATER_MS))] * 150)
     waiting = [
-        (await client.create(queue="mail", payload={"n": 7}, schedule=After(LATER_MS))).execution_id
+        (
+            await client.create(queue="mail", payload={"n": 7}, schedule=After(delay_ms=LATER_MS))
+        ).execution_id
         for _ in range(3)
     ]
 

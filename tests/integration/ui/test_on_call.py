@@ -203,7 +203,7 @@ async def test_lists_on_a_phone_tell_rows_apart_and_mask_sensitive_arguments(
 
 async def test_bulk_actions_count_confirm_and_change_only_the_matches(admin, cluster, client):
     later = [
-        NewJob("mail", {"task": "send", "args": {"list": name}}, schedule=After(3_600_000))
+        NewJob("mail", {"task": "send", "args": {"list": name}}, schedule=After(delay_ms=3_600_000))
         for name in ("news", "news", "news", "bills")
     ]
     jobs = await client.create_many(later)

@@ -48,18 +48,18 @@ def new_schedule(rng: random.Random, now_ms: int) -> Timetable:
         rules = {"catch_up", "catch_up_window_ms", "catch_up_limit"}
         common = {name: value for name, value in common.items() if name not in rules}
         common |= {"overlap": "skip", "immediately": rng.random() < 0.5}
-        return Every(_interval(rng), after_end=True, **common)
+        return Every(interval_ms=_interval(rng), after_end=True, **common)
     if roll < 0.55:
         common["immediately"] = rng.random() < 0.3
         if roll < 0.45:
-            return Every(_interval(rng), anchor=_anchor(rng, now_ms), **common)
+            return Every(interval_ms=_interval(rng), anchor=_anchor(rng, now_ms), **common)
         anchor_ms = now_ms + rng.randint(0, 12_000) - 1_461 * DAY_MS
         length = rng.choice([{"months": 48}, {"interval_ms": DAY_MS}])
         return Every(anchor=anchor_ms, time_zone="Asia/Tokyo", **length, **common)
     if roll < 0.75:
         return Cron(_cron(rng), **common)
     rules: list[EveryRule | CronRule | AtRule] = [
-        EveryRule(_interval(rng), anchor=_anchor(rng, now_ms)),
+        EveryRule(interval_ms=_interval(rng), anchor=_anchor(rng, now_ms)),
         CronRule(_cron(rng)),
     ]
     if rng.random() < 0.5:

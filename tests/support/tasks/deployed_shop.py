@@ -4,6 +4,7 @@ Release 2 adds an argument to `notify`, and release 3 requires it.
 """
 
 import asyncio
+from datetime import timedelta
 from pathlib import Path
 
 from timeball.client import App, Retry, Worker, current_execution
@@ -19,7 +20,7 @@ def shop(release, record=None):
         run = current_execution()
         record(number)
         await run.checkpoint("charge", asyncio.sleep, 0.02)
-        await run.sleep("cooling off", 500)
+        await run.sleep("cooling off", timedelta(milliseconds=500))
         if holds:
             await run.receive("go")
         await run.call("ship", ship.step(number))

@@ -23,4 +23,4 @@ def decline_in_process():
 
 @task
 async def postpone():
-    raise RetryLater(10)
+    raise RetryLater(after_ms=10)

@@ -1,6 +1,7 @@
 """A task whose argument, checkpoint and result are large, and its worker."""
 
 import asyncio
+from datetime import timedelta
 from random import Random
 from typing import Any
 
@@ -20,7 +21,9 @@ async def convert(number: int, data: bytes) -> bytes:
     run = current_execution()
     backwards = await run.checkpoint("reverse", reverse, data)
     await asyncio.sleep(0.2)
-    await run.sleep("pause", 3_100)  # long enough to suspend, so that the checkpoint is read
+    await run.sleep(
+        "pause", timedelta(milliseconds=3_100)
+    )  # long enough to suspend, so that the checkpoint is read
     return backwards + str(number).encode()
 
 

@@ -11,7 +11,7 @@ CONNECTIONS = {}
 ERRORS = {
     "listed": CardDeclined,
     "other": lambda: KeyError("user"),
-    "later": lambda: RetryLater(10),
+    "later": lambda: RetryLater(after_ms=10),
     "listed group": lambda: ExceptionGroup("all", [CardDeclined(), Declined()]),
     "mixed group": lambda: ExceptionGroup("some", [CardDeclined(), KeyError()]),
 }

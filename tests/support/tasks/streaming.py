@@ -1,5 +1,7 @@
 """A task with a stream that a handler's process can import."""
 
+from datetime import timedelta
+
 from timeball.client import current_execution, task
 
 
@@ -12,7 +14,7 @@ def count_blocking() -> None:
     run = current_execution()
     run.write("numbers", -1)
     run.sync.checkpoint("count", _count, 1_500)
-    run.sync.sleep("pause", 10_000)
+    run.sync.sleep("pause", timedelta(seconds=10))
     _count(1_500)
 
 

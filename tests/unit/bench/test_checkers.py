@@ -546,7 +546,7 @@ def interval(
     coalesced: int = 0,
 ) -> None:
     """A job each 750 ms from T0, with the execution of one nominal time missing."""
-    schedule = Every(750, anchor=T0, until=T0 + 6_100, catch_up=catch_up)
+    schedule = Every(interval_ms=750, anchor=T0, until=T0 + 6_100, catch_up=catch_up)
     story.acknowledged("3", sent=T0 - 3_000, schedule=schedule)
     story.job("3", timetable=timetable(coalesced))
     for nominal in range(T0, T0 + 6_001, 750):

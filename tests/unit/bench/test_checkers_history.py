@@ -33,7 +33,7 @@ def test_history_files_are_merged_by_time_and_keep_every_field(tmp_path: Path) -
         job_id="1",
         status="created",
         sent_us=1,
-        schedule=Every(500, anchor=T0),
+        schedule=Every(interval_ms=500, anchor=T0),
     )
     with Recorder(tmp_path / "a", "w1") as one, Recorder(tmp_path / "b", "client") as two:
         one.record(started(1))
@@ -90,10 +90,15 @@ def creation(
 @pytest.mark.parametrize(
     ("schedule", "sent", "until", "expected"),
     [
-        (Every(400, anchor=T0), T0, T0 + 1_300, [400, 800, 1_200]),
-        (Every(400, anchor=T0 - 100), T0, T0 + 900, [300, 700]),
-        (Every(400, anchor=T0 + 1_000), T0, T0 + 1_500, [1_000, 1_400]),
-        (Every(400, anchor="2025-11-30T05:20:00Z", until=T0 + 900), T0, T0 + 5_000, [400, 800]),
+        (Every(interval_ms=400, anchor=T0), T0, T0 + 1_300, [400, 800, 1_200]),
+        (Every(interval_ms=400, anchor=T0 - 100), T0, T0 + 900, [300, 700]),
+        (Every(interval_ms=400, anchor=T0 + 1_000), T0, T0 + 1_500, [1_000, 1_400]),
+        (
+            Every(interval_ms=400, anchor="2025-11-30T05:20:00Z", until=T0 + 900),
+            T0,
+            T0 + 5_000,
+            [400, 800],
+        ),
         (Cron("* * * * * *"), T0, T0 + 3_000, [1_000, 2_000, 3_000]),
         (Cron("* * * * * *"), T0 + 1, T0 + 1_999, [1_000]),
         (Cron("*/2 * * * * *"), T0 + 1_000, T0 + 6_000, [2_000, 4_000, 6_000]),
@@ -109,7 +114,7 @@ def test_nominal_times_are_enumerated_for_each_schedule_type(
 
 
 def test_interval_without_an_anchor_starts_at_the_time_the_cluster_returned() -> None:
-    job = creation(Every(500), fires=["2025-11-30T05:20:00.507Z"])
+    job = creation(Every(interval_ms=500), fires=["2025-11-30T05:20:00.507Z"])
     assert [n - T0 for n in nominal_times(job, T0 + 1_600)] == [507, 1_007, 1_507]
 
 
@@ -118,11 +123,11 @@ def test_interval_without_an_anchor_starts_at_the_time_the_cluster_returned() ->
     [
         None,
         At(T0),
-        Every(500),
+        Every(interval_ms=500),
         Cron("0 0 1 * *"),
         Cron("0 * * * *", "Europe/Berlin"),
-        Every(500, anchor=T0, start=T0 + 5),
-        Every(500, anchor=T0, max_runs=3),
+        Every(interval_ms=500, anchor=T0, start=T0 + 5),
+        Every(interval_ms=500, anchor=T0, max_runs=3),
         Cron("* * * * * *", exclude=[DatesExcluded(["2025-11-30"])]),
     ],
 )

@@ -200,7 +200,7 @@ async def test_run_that_polls_for_ever_is_reported_if_it_displaces_others(
 ):
     overdue = NotificationCondition("schedule_overdue", for_ms=20_000, queues=("default",))
     await cluster.api.put_notification_rule("overdue", overdue, NotificationJob("tell"))
-    schedule = Every(20_000, overlap=overlap)
+    schedule = Every(interval_ms=20_000, overlap=overlap)
     await cluster.api.put_job("sync", schedule=schedule, retry=Retry(max_attempts=100))
     async with polling(cluster.api, poll):
         await cluster.advance(seconds=65)
@@ -212,7 +212,9 @@ async def test_run_that_polls_for_ever_is_reported_if_it_displaces_others(
 @pytest.mark.parametrize("overlap", ["skip", "buffer_one", "cancel_running"])
 async def test_scheduled_workflow_whose_step_polls_for_ever_is_late(cluster, digest, overlap):
     steps = Workflow(digest.step()).steps
-    await cluster.api.put_job("flow", schedule=Every(20_000, overlap=overlap), steps=steps)
+    await cluster.api.put_job(
+        "flow", schedule=Every(interval_ms=20_000, overlap=overlap), steps=steps
+    )
     async with polling(cluster.api, snooze):
         assert (await health(cluster, seconds=85))[0] == "late"
 
@@ -248,7 +250,7 @@ async def test_scheduled_workflow_is_blocked_by_a_step_without_a_worker(cluster,
 
 async def test_list_and_metrics_select_unhealthy_schedules_within_bounds(cluster, monkeypatch):
     monkeypatch.setattr(schedule_metrics, "JUDGED_PER_SCRAPE", 100)
-    paused = await cluster.api.put_job("resting", schedule=Every(3_600_000))
+    paused = await cluster.api.put_job("resting", schedule=Every(interval_ms=3_600_000))
     await cluster.api.pause_job(paused.job_id)
     await cluster.api.create_many([NewJob(schedule=Cron("0 3 * * *"))] * 150)
     await cluster.advance(seconds=31)

@@ -104,7 +104,7 @@ async def parent() -> None:
 async def test_schedule_whose_run_waits_for_a_child_in_a_paused_queue_raises_no_alarm(site):
     await site.client.pause_queue(QUEUE)
     await site.start_worker(parent)
-    call, schedule = {"task": parent.name, "args": {}}, Every(20_000, overlap="skip")
+    call, schedule = {"task": parent.name, "args": {}}, Every(interval_ms=20_000, overlap="skip")
     await site.client.put_job("sync", queue="parents", schedule=schedule, payload=call)
     await site.cluster.advance(90 * SECOND)
     assert (await health(site), await site.alarms()) == ("paused", [])

@@ -55,7 +55,7 @@ def test_deleting_a_notification_rule_names_its_owner(cluster):
 
 def test_cancelling_a_declared_schedule_says_what_starts_it_again(cluster, schedule):
     app = App("shop")
-    app.task(name="report", schedule=Every(3_600_000))(lambda: None)
+    app.task(name="report", schedule=Every(interval_ms=3_600_000))(lambda: None)
     with cluster.working(lambda client: Worker(client, tasks=app)):
         cluster.advance(seconds=1)
     [declared] = cluster.client().schedules()
@@ -70,13 +70,13 @@ def test_cancelling_a_declared_schedule_says_what_starts_it_again(cluster, sched
 def test_cancelling_the_schedule_of_a_user_does_not_claim_that_a_deploy_restores_it(cluster):
     remind = App("shop").task(name="remind")(lambda: None)
     with use_client(cluster.client()):
-        job_id = remind.put_schedule("ann", Every(3_600_000)).job_id
+        job_id = remind.put_schedule("ann", Every(interval_ms=3_600_000)).job_id
     ended = "Schedule default.ann has ended, and gets no further runs."
     assert run(f"job cancel {job_id}") == f"job {job_id} is cancelled {ended}"
 
 
 def test_only_a_bulk_move_says_how_a_schedule_moves(cluster):
-    cluster.client().create(queue="mail", schedule=Every(3_600_000))
+    cluster.client().create(queue="mail", schedule=Every(interval_ms=3_600_000))
     cancelled = run("job cancel --queue mail --dry-run")
     assert "cancel the schedule" in cancelled
     assert "moves" not in cancelled

@@ -90,7 +90,7 @@ def test_check_compares_a_cost_with_the_limit_that_the_deploy_would_leave(cluste
         limits = [
             app.limit("tokens", rate_limit=RateLimit(executions=rate, per_ms=60_000)).cost(cost)
         ]
-        app.task(name="report", schedule=Every(60_000), limits=limits)(lambda: None)
+        app.task(name="report", schedule=Every(interval_ms=60_000), limits=limits)(lambda: None)
 
     release(rate=10, cost=10)
     run("deploy apply shop")
@@ -105,7 +105,7 @@ def test_check_accepts_large_arguments_and_uploads_nothing(checkout, monkeypatch
     monkeypatch.setenv("TIMEBALL_STORE", str(tmp_path))
     checkout()
     task = sys.modules["shop"].app.task(name="load")(lambda text: text)
-    task.declare_schedule("large", Every(60_000), "x" * 1_100_000)
+    task.declare_schedule("large", Every(interval_ms=60_000), "x" * 1_100_000)
     assert "large created" in run("deploy check shop")
     assert not list(tmp_path.iterdir())
 
@@ -123,7 +123,9 @@ def test_check_refuses_a_second_schedule_in_another_queue_unless_it_is_moved(che
     checkout(seconds=60)
     run("deploy apply shop")
     checkout(schedules=())
-    sys.modules["shop"].app.task(name="report", queue="slow", schedule=Every(60_000))(lambda: None)
+    sys.modules["shop"].app.task(name="report", queue="slow", schedule=Every(interval_ms=60_000))(
+        lambda: None
+    )
     assert "second schedule in another queue: default.report" in run("deploy check shop", code=1)
     for command in ("check", "apply"):
         assert "moved to slow.report" in run(f"deploy {command} shop --prune")

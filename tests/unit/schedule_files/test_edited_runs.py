@@ -85,7 +85,7 @@ def test_update_of_a_job_that_waits_for_a_retry_gives_the_true_reason(cluster):
     assert "keeps its definition through all its retries" in text
     assert "schedule" not in text
     with pytest.raises(Conflict, match=r"schedule: .* has already started"):
-        client.update_job(job.job_id, schedule=messages.After(60_000))
+        client.update_job(job.job_id, schedule=messages.After(delay_ms=60_000))
 
 
 @pytest.mark.parametrize("way", ["put_job", "apply_schedules"])

@@ -69,7 +69,7 @@ def test_forecast_prints_the_command_that_lists_its_busiest_minute(cluster, sche
 
 def test_soonest_schedule_is_shown_wherever_its_name_sorts(cluster, schedule, monkeypatch):
     put_many(cluster.client(), 3)
-    cluster.client().put_job("zebra", schedule=Every(1_000))
+    cluster.client().put_job("zebra", schedule=Every(interval_ms=1_000))
     assert "zebra" in schedule("list --sort next_run --limit 1").stdout
     monkeypatch.setattr(overview, "MAX_ROWS", 2)
     read = cluster._run(overview.read_overview(cluster._cluster.client()))
@@ -86,7 +86,7 @@ def test_failing_schedule_is_found_behind_any_number_of_others(cluster, monkeypa
     monkeypatch.setattr(schedules, "MAX_SCANNED", 10)
     client = cluster.client()
     put_many(client, 120, queue="idle")
-    client.put_job("zebra", schedule=Every(40_000), retry=Retry(max_attempts=1))
+    client.put_job("zebra", schedule=Every(interval_ms=40_000), retry=Retry(max_attempts=1))
     cluster.advance(seconds=41)
     [run] = client.claim(worker="w").executions
     client.fail([Failure(run.execution_id, run.token)])
@@ -140,7 +140,7 @@ def test_job_with_the_name_of_a_tasks_schedule_gets_a_warning(cluster, remind, c
 
 
 def fail_a_run(cluster, remind):
-    remind.put_schedule("ann@example.com", Every(40_000))
+    remind.put_schedule("ann@example.com", Every(interval_ms=40_000))
     cluster.advance(seconds=41)
     [run] = cluster.client().claim(worker="w", tasks=["remind"]).executions
     cluster.client().fail([Failure(run.execution_id, run.token, "Oops", "ill", non_retryable=True)])

@@ -83,7 +83,7 @@ def test_schedule_file_in_another_encoding_is_refused_by_name(schedule, jobs, en
 def test_prune_removes_only_the_jobs_of_this_owner(schedule, jobs, cluster):
     schedule("apply s.toml", FILE)
     schedule("apply other.toml", 'owner = "billing-2"\n[schedules.other]\nevery = "1m"')
-    cluster.client().put_job("manual", queue="reports", schedule=Every(60_000))
+    cluster.client().put_job("manual", queue="reports", schedule=Every(interval_ms=60_000))
     shorter = FILE.partition('[schedules."reports')[0]
     schedule("apply s.toml", shorter)
     assert "would remove reports.tidy" in schedule("apply s.toml --prune --dry-run").stdout
@@ -210,7 +210,7 @@ def test_applying_an_exported_file_changes_nothing(schedule, cluster):
     client = cluster.client()
     union = messages.Union(
         [
-            messages.EveryRule(1_500),
+            messages.EveryRule(interval_ms=1_500),
             messages.CronRule("0 9 * * *", "Asia/Tokyo"),
             messages.AtRule(["2040-01-01T00:00:00Z"]),
         ],
@@ -238,7 +238,7 @@ def test_applying_an_exported_file_changes_nothing(schedule, cluster):
     ]
     for number, payload in enumerate(payloads):
         client.put_job(f"payload.{number}", schedule=Cron("@daily"), payload=payload)
-    unnamed = client.create(schedule=Every(60_000)).job_id
+    unnamed = client.create(schedule=Every(interval_ms=60_000)).job_id
 
     exported = schedule("export --show-sensitive")
     assert f"without a name are left out: {unnamed}" in exported.stderr
@@ -300,7 +300,11 @@ def test_schedule_file_can_schedule_a_workflow(schedule, cluster):
         (),
     )
     assert (load.after, load.when, load.schedule.delay_ms) == (("extract",), "always", 300_000)
-    assert (load.queue, load.requires, load.retry) == ("hosts", ("run-commands",), Retry(2, 60_000))
+    assert (load.queue, load.requires, load.retry) == (
+        "hosts",
+        ("run-commands",),
+        Retry(2, initial_ms=60_000),
+    )
     assert "a workflow of 2 steps" in schedule("list").stdout
     assert "1 unchanged" in schedule("apply all.toml", schedule("export").stdout).stdout
     assert "changed etl (steps)" in schedule("apply s.toml", WORKFLOW.replace("5m", "6m")).stdout

@@ -21,10 +21,10 @@ def test_recurring_jobs_are_listed_by_name_with_their_last_outcome():
     with SyncVirtualCluster() as cluster:
         client = cluster.client()
         client.create(queue="a")
-        unnamed = client.create(queue="a", schedule=Every(3_600_000))
+        unnamed = client.create(queue="a", schedule=Every(interval_ms=3_600_000))
         client.put_job("Nightly", queue="b", schedule=Cron("0 3 * * *"), tags=["managed-by:ops"])
-        ticks = client.put_job("ticks", queue="c", schedule=Every(1_000))
-        client.cancel(client.put_job("gone", schedule=Every(1_000)).job_id)
+        ticks = client.put_job("ticks", queue="c", schedule=Every(interval_ms=1_000))
+        client.cancel(client.put_job("gone", schedule=Every(interval_ms=1_000)).job_id)
         cluster.advance(seconds=1.5)
         client.pause_job(ticks.job_id)
 
@@ -52,7 +52,7 @@ def test_schedule_list_stays_sorted_while_jobs_are_added_and_removed(monkeypatch
             if name in ids:
                 client.cancel(ids.pop(name))
             else:
-                ids[name] = client.put_job(name, schedule=Every(3_600_000)).job_id
+                ids[name] = client.put_job(name, schedule=Every(interval_ms=3_600_000)).job_id
             if step % 10 == 0:
                 assert [view.name for view in client.schedules(page_size=7)] == sorted(ids)
 
@@ -156,7 +156,7 @@ async def test_of_concurrent_applies_a_repeat_succeeds_and_a_different_one_is_re
 
 
 def hourly_jobs(names):
-    job = messages.JobPut(schedule=Every(3_600_000), tags=("managed-by:ops",))
+    job = messages.JobPut(schedule=Every(interval_ms=3_600_000), tags=("managed-by:ops",))
     return messages.ScheduleApply(tuple(messages.NamedJob(name, job) for name in names))
 
 

@@ -240,7 +240,7 @@ class BulkAdministrator(Administrator):
         count, tag = self.rng.choice([3, 3, STEP_EXECUTIONS + 10]), self.new_id()
         job = messages.NewJob(
             queue=BULK_QUEUES[0],
-            schedule=messages.After(DAY_MS),
+            schedule=messages.After(delay_ms=DAY_MS),
             retry=messages.Retry(max_attempts=1),
             tags=[tag],
             limits=self.around.limit_uses() if count < STEP_EXECUTIONS else (),

@@ -83,7 +83,7 @@ class AuditWorkload:
 
     async def _act(self) -> None:
         client = self._client
-        job = await client.create(queue=AUDITED, schedule=After(86_400_000))
+        job = await client.create(queue=AUDITED, schedule=After(delay_ms=86_400_000))
         if self._token:
             self._acknowledged.add(("createJob", job.job_id))
         await client.pause_execution(job.execution_id)

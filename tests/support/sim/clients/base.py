@@ -132,7 +132,9 @@ class Environment(msgspec.Struct, eq=False):
         """Return the `batch` for a new job, if any."""
         if self.batch_rng is None:
             return None
-        return self.batch_rng.choice([None, messages.Batch(4, 100), messages.Batch(2, 0, "key")])
+        return self.batch_rng.choice(
+            [None, messages.Batch(4, wait_ms=100), messages.Batch(2, 0, "key")]
+        )
 
     @property
     def is_calm(self) -> bool:
@@ -271,12 +273,12 @@ class Submitter(Client):
         if roll < 0.25:
             schedule = None
         elif roll < 0.6:
-            schedule = messages.After(rng.choice([0, 1, 50, 500, 3_000, 8_000]))
+            schedule = messages.After(delay_ms=rng.choice([0, 1, 50, 500, 3_000, 8_000]))
         elif roll < 0.85:
             schedule = messages.At(around.true_ms() + rng.randint(-1_000, 8_000))
         else:
             schedule = messages.Every(
-                rng.choice([500, 1_000, 2_000]),
+                interval_ms=rng.choice([500, 1_000, 2_000]),
                 until=around.true_ms() + rng.randint(2_000, 6_000),
                 catch_up=rng.choice(["none", "one", "all"]),
             )

@@ -16,7 +16,10 @@ from collections.abc import Iterator
 from support.sim.clients.base import DEBOUNCED, Client, Environment
 from timeball.client import messages
 
-_SETTINGS = (messages.Debounce("a", 400, 1_500), messages.Debounce("b", 900, 60_000))
+_SETTINGS = (
+    messages.Debounce("a", delay_ms=400, max_wait_ms=1_500),
+    messages.Debounce("b", delay_ms=900, max_wait_ms=60_000),
+)
 
 
 class Debouncer(Client):

@@ -21,6 +21,7 @@ import contextlib
 import random
 from collections import Counter, defaultdict
 from collections.abc import Iterable
+from datetime import timedelta
 
 import msgspec
 
@@ -71,7 +72,7 @@ def make_app(version: str, workload: DeployWorkload) -> App:
         workload.ran(number, await run.checkpoint("begin", _same, version), version)
         if number % 2 and not run.restart_value(bool, False):
             run.restart(True)
-        await run.sleep("sleep", sleep_ms)
+        await run.sleep("sleep", timedelta(milliseconds=sleep_ms))
         await run.call("child", child.step(number, version))
 
     async def without_note(number: int, sleep_ms: int) -> None:

@@ -33,7 +33,7 @@ async def perform_limited(checker: NamedLimitsChecker, name: str, kind: str, see
         await _limited_step(checker, name, seed)
     elif kind == "acquire in time":
         with suppress(BlockTimeout):
-            async with current_execution().timeout(name, 100 + seed):
+            async with current_execution().timeout(name, timedelta(milliseconds=100 + seed)):
                 await _limited_step(checker, name, seed)
     else:
         steps = [_limited_step(checker, f"{name} {n}", seed + n // 2) for n in range(3)]

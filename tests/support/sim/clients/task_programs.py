@@ -92,7 +92,7 @@ async def _receive_in_time(name: str, limit_ms: int) -> str | None:
     """The message is sent just as the limit expires."""
     run = current_execution()
     with suppress(BlockTimeout):
-        async with run.timeout(name, limit_ms):
+        async with run.timeout(name, timedelta(milliseconds=limit_ms)):
             WORLD.get().request_message(run.execution_id, name, limit_ms)
             return await run.receive(name, str)
     return None
@@ -102,9 +102,9 @@ async def _outlast_limit(name: str, limit_ms: int) -> str:
     """Two sleeps take longer than the limit, unless it starts over."""
     run = current_execution()
     try:
-        async with run.timeout(name, limit_ms):
-            await run.sleep(name, SUSPENDING_MS)
-            await run.sleep(name, SUSPENDING_MS)
+        async with run.timeout(name, timedelta(milliseconds=limit_ms)):
+            await run.sleep(name, timedelta(milliseconds=SUSPENDING_MS))
+            await run.sleep(name, timedelta(milliseconds=SUSPENDING_MS))
     except BlockTimeout:
         return TIMED_OUT
     return "extended"
@@ -142,7 +142,7 @@ async def _perform(name: str, kind: str, amount: int) -> object:
             world.checker.returned(run.execution_id, name, token)
             return value
         case "sleep":
-            return await run.sleep(name, amount)
+            return await run.sleep(name, timedelta(milliseconds=amount))
         case "receive":
             world.request_message(run.execution_id, name, amount)
             return await run.receive(name, str)

@@ -59,7 +59,9 @@ class ScheduleUsers:
         self._is_declared = False
         self._welcome_ids: set[str] = set()
         self._timetables = {
-            user: Every(1_500, catch_up="all", overlap=self._rng.choice(["allow", "buffer_one"]))
+            user: Every(
+                interval_ms=1_500, catch_up="all", overlap=self._rng.choice(["allow", "buffer_one"])
+            )
             for user in USERS
         }
         self._ran: defaultdict[str, set[str]] = defaultdict(set)
@@ -113,7 +115,7 @@ class ScheduleUsers:
 
     async def _end(self, *_: object) -> None:
         for name, runs in (("welcome", 1), ("farewell", None)):
-            job = schedules._job(self._greet, Every(400, max_runs=runs), (name,), {})
+            job = schedules._job(self._greet, Every(interval_ms=400, max_runs=runs), (name,), {})
             put = await schedules._put(self._client, self._greet, name, job)
             if runs:
                 self._welcome_ids.add(put.job_id)

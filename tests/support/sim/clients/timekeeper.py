@@ -331,7 +331,7 @@ class EarlyPauser(Timekeeper):
 
     def _new_schedule(self) -> messages.Timetable:
         anchor_ms = self.around.true_ms() - 2 * WIDE_JITTER_MS
-        return messages.Every(500, anchor=anchor_ms, jitter_ms=WIDE_JITTER_MS)
+        return messages.Every(interval_ms=500, anchor=anchor_ms, jitter_ms=WIDE_JITTER_MS)
 
     async def _act(self) -> None:
         if self._job_id:

@@ -30,7 +30,9 @@ def random_steps(
         step = messages.NewStep(
             queue=rng.choice(QUEUES),
             payload={"run": label, "step": prefix + name, **payload},
-            schedule=rng.choice([None] * 5 + [messages.After(40), messages.After(700)]),
+            schedule=rng.choice(
+                [None] * 5 + [messages.After(delay_ms=40), messages.After(delay_ms=700)]
+            ),
             retry=messages.Retry(max_attempts=rng.choice([1, 2, 4]), initial_ms=50, max_ms=500),
             expires_after_ms=rng.choice([None] * 11 + [300]),
             limits=client.around.limit_uses(),
@@ -145,7 +147,9 @@ class Scheduler(WorkflowClient):
         overlap = rng.choice(["skip", "buffer_one", "cancel_running"])
         self.judge.scheduled = steps = random_steps(self, rng.randint(2, 4), SCHEDULED)
         self.judge.scheduled_may_be_cancelled = overlap == "cancel_running"
-        every = messages.Every(rng.choice([3_000, 10_000]), until=around.ends_ms, overlap=overlap)
+        every = messages.Every(
+            interval_ms=rng.choice([3_000, 10_000]), until=around.ends_ms, overlap=overlap
+        )
         body = messages.JobPut(queue=QUEUES[0], schedule=every, steps=steps)
         await self.insist("PUT", f"/v1/jobs/by-name/{self.name}", messages.JobChanged, body)
         await asyncio.sleep(max(0, around.ends_ms - around.true_ms()) / 1_000)

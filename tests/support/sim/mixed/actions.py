@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from contextlib import suppress
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
@@ -90,10 +91,12 @@ class Operator:
         job = {"payload": task.envelope(program), **task.options}
         if rng.random() < 0.2:
             job = {"steps": self._steps("expires_at"), "queue": task.queue}
-        schedule = messages.Every(2_001, anchor=self._workload.around.true_ms() - 9_900, **rules)
+        schedule = messages.Every(
+            interval_ms=2_001, anchor=self._workload.around.true_ms() - 9_900, **rules
+        )
         if rng.random() < AFTER_END_SHARE:
             rules |= {"overlap": "skip", "immediately": rng.random() < 0.5}
-            schedule = messages.Every(1_001, after_end=True, **rules)
+            schedule = messages.Every(interval_ms=1_001, after_end=True, **rules)
         name, definition = f"mixed-{rng.choice(KEYS)}", messages.JobPut(schedule=schedule, **job)
         if name == "mixed-a" or "steps" in job:
             await self._client.put_job(name, schedule=schedule, **job)
@@ -332,7 +335,7 @@ class Operator:
         await (client.resume_limit if pauses else client.clear_limit)(name, **key)
 
     async def act_hold_limit(self) -> None:
-        await self._client.hold_limit(self._rng.choice([METERED, SEATS]), 1_500)
+        await self._client.hold_limit(self._rng.choice([METERED, SEATS]), timedelta(seconds=1.5))
 
     async def act_drain_version(self) -> None:
         await self._client.drain_version(version := f"{APP}@{self._rng.choice(VERSIONS)}")

@@ -65,7 +65,7 @@ def _one_of(*values: Any) -> Callable[[random.Random], Any]:
 
 OPTIONS: dict[str, Callable[[random.Random], Any]] = {
     "queue": _one_of(MIXED_QUEUES[1]),
-    "schedule": _one_of(After(200), After(1_500), After(DAY_MS)),
+    "schedule": _one_of(After(delay_ms=200), After(delay_ms=1_500), After(delay_ms=DAY_MS)),
     "priority": _one_of(0, 9),
     "partition_key": _one_of(*KEYS),
     "retry": _one_of(Retry(max_attempts=1), Retry(max_attempts=2, backoff="fixed", initial_ms=900)),
@@ -74,7 +74,10 @@ OPTIONS: dict[str, Callable[[random.Random], Any]] = {
     "idempotency": _one_of(Idempotency(scope="queue"), Idempotency(on_duplicate="reject")),
     "expires_at": lambda rng: EPOCH_MS + rng.choice([10_000, 25_000, 2 * DAY_MS]),
     "expires_after_ms": _one_of(1_000, 4_000),
-    "debounce": _one_of(Debounce("mixed", 300), Debounce("mixed", 300, 800, ("program.key",))),
+    "debounce": _one_of(
+        Debounce("mixed", delay_ms=300),
+        Debounce("mixed", delay_ms=300, max_wait_ms=800, per=("program.key",)),
+    ),
     "concurrency_key": _one_of(*KEYS),
     "hold_key": _one_of(True, True, False),
     "requires": _one_of([TAG]),
@@ -83,7 +86,7 @@ OPTIONS: dict[str, Callable[[random.Random], Any]] = {
     "deadline_ms": _one_of(250, 1_000, 3_000, DAY_MS),
     "limits": draw_uses,
     "pin": _one_of(APP),
-    "batch": _one_of(Batch(BATCH_SIZE, 300)),
+    "batch": _one_of(Batch(BATCH_SIZE, wait_ms=300)),
     "on_end": _one_of(Reaction("ended", REACTIONS, APP, retry=_PATIENT)),
 }
 """A draw for each field of `NewJob`, except the payload and its task."""

@@ -68,7 +68,9 @@ def test_update_sends_only_the_changed_job_options(kit) -> None:
             peer.then("/v1/jobs/by-name/n", kit.Answer(200, CHANGED))
             await client.update_job("7", requires=[], expires_at=None)
             await client.update_job("7", tags=["a"], expires_after_ms=3)
-            await client.put_job("n", schedule=Every(60_000), requires=["gpu"], tags=["a"])
+            await client.put_job(
+                "n", schedule=Every(interval_ms=60_000), requires=["gpu"], tags=["a"]
+            )
             assert peer.seen[0].body == {"requires": [], "expires_at": None}
             assert peer.seen[1].body == {"tags": ["a"], "expires_after_ms": 3}
             assert (peer.seen[2].body["requires"], peer.seen[2].body["tags"]) == (["gpu"], ["a"])

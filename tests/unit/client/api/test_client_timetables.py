@@ -43,7 +43,11 @@ EXPLAINED = {
               "reason": "overlap", "execution_id": None, "state": None}],
 }  # fmt: skip
 ALL = Union(
-    schedules=[EveryRule(60_000), CronRule("0 9 * * *", "Europe/Berlin"), AtRule([5, "2027"])],
+    schedules=[
+        EveryRule(interval_ms=60_000),
+        CronRule("0 9 * * *", "Europe/Berlin"),
+        AtRule([5, "2027"]),
+    ],
     start=1,
     until="2030-01-01T00:00:00Z",
     max_runs=9,
@@ -77,7 +81,9 @@ def test_update_sends_only_the_changed_fields_and_the_expected_version(kit) -> N
             answer = await client.update_job("7", priority=9, if_version=2)
             assert (answer.status, answer.version) == ("changed", 3)
             await client.update_job("7", payload=None, timeout_ms=None)
-            await client.update_job("7", schedule=Every(500), retry=Retry(max_attempts=2))
+            await client.update_job(
+                "7", schedule=Every(interval_ms=500), retry=Retry(max_attempts=2)
+            )
             first, second, third = peer.seen
             assert {seen.method for seen in peer.seen} == {"PATCH"}
             assert (first.body, first.headers["if-match"]) == ({"priority": 9}, '"2"')
@@ -97,7 +103,7 @@ def test_update_with_a_stale_version_raises(kit) -> None:
             with pytest.raises(PreconditionFailed, match="at version 4"):
                 await client.update_job("7", payload=1, if_version=3)
             with pytest.raises(PreconditionFailed):
-                await client.put_job("nightly", schedule=Every(500), if_version=3)
+                await client.put_job("nightly", schedule=Every(interval_ms=500), if_version=3)
             assert [seen.headers["if-match"] for seen in peer.seen] == ['"3"', '"3"']
 
     kit.run(scenario())
@@ -225,8 +231,8 @@ def test_preview_sends_the_schedule_count_and_start_time(kit) -> None:
             path = "/v1/schedules/preview"
             peer.then(path, kit.Answer(200, {"schedule": {"type": "after", "delay_ms": 5},
                                              "fires": [FIRE]}))  # fmt: skip
-            answer = await client.preview_schedule(After(5), after=17, count=3)
-            assert answer.schedule == After(5)
+            answer = await client.preview_schedule(After(delay_ms=5), after=17, count=3)
+            assert answer.schedule == After(delay_ms=5)
             assert peer.seen[0].body["count"] == 3
             assert peer.seen[0].body["after"] == 17
 

@@ -94,7 +94,7 @@ def test_ids_of_a_recurring_job_are_refused_where_they_are_ambiguous(cluster):
 async def test_submit_key_finds_an_archived_job_by_any_of_its_ids(history_nodes):  # noqa: F811
     nodes = history_nodes(keep=1)
     client = await nodes.ready()
-    debounced = nap.with_options(debounce=Debounce("k", 100))
+    debounced = nap.with_options(debounce=Debounce("k", delay_ms=100))
     ids = [(await debounced.submit(client)).id]
     await asyncio.sleep(0.05)
     ids += [(job := await debounced.submit(client)).id, job.job_id]

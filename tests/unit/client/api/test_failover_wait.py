@@ -145,7 +145,7 @@ async def test_a_full_queue_or_a_hasty_call_is_no_outage(caplog):
     nodes = await serving_nodes()
     client = nodes.connect(failover_wait_ms=WAIT_MS)
     await client.update_queue("full", max_pending=1)
-    job = await client.create(queue="full", schedule=After(60_000))
+    job = await client.create(queue="full", schedule=After(delay_ms=60_000))
     assert await seconds_until(Overloaded, client.create(queue="full")) <= 3
     repair = await break_cluster(nodes, "refusing")
     await seconds_until(Unavailable, client.wait_reason(job.execution_id, timeout_ms=100))

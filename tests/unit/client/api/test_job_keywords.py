@@ -31,4 +31,4 @@ def test_an_unknown_keyword_is_rejected_before_anything_is_sent():
     with pytest.raises(TypeError, match=r"create\(\): unknown option 'priorty' .*'priority'"):
         client.create(priorty=1)
     with pytest.raises(TypeError, match=r"put_job\(\): unknown option 'idempotency_key'"):
-        client.put_job("a", schedule=Every(1_000), idempotency_key="k")
+        client.put_job("a", schedule=Every(interval_ms=1_000), idempotency_key="k")

@@ -35,7 +35,7 @@ UNCHECKED = {
 ARGUMENTS = {
     "execution_id": "1-1",
     "job": messages.NewJob(idempotency_key="key"),
-    "schedule": messages.Every(60_000),
+    "schedule": messages.Every(interval_ms=60_000),
     "steps": {"a": messages.NewStep()},
     "declarations": messages.TaskDeclarations(()),
     "check": messages.DeclarationsCheck(),

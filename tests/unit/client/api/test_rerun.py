@@ -40,7 +40,7 @@ async def test_a_copy_keeps_options_and_headers_but_not_the_key_or_debounce(clie
     payload = {"task": "charge", "args": args, "headers": {"a": "b"}, "sensitive": ["card"]}
     options = {"queue": "q", "priority": 7, "retry": Retry(max_attempts=1), "timeout_ms": 5}
     options |= {"partition_key": "p", "concurrency_key": "c", "requires": ("r",), "tags": ("t",)}
-    for once in ({"idempotency_key": "k"}, {"debounce": Debounce("k", 1_000)}):
+    for once in ({"idempotency_key": "k"}, {"debounce": Debounce("k", delay_ms=1_000)}):
         job_id = await finished(client, payload, **options, **once)
         copy = await copy_of(client, job_id, {"order": 2}, remove=["old"])
         expected = {name: value for name, value in args.items() if name != "old"} | {"order": 2}
@@ -90,7 +90,9 @@ async def test_a_copy_of_a_django_task_has_a_result_of_its_own(client):
 
 
 async def test_a_copy_of_a_schedule_runs_once_and_has_no_owner(client):
-    job = await client.put_job("s", schedule=Every(60_000), payload={"n": 1}, tags=["managed-by:x"])
+    job = await client.put_job(
+        "s", schedule=Every(interval_ms=60_000), payload={"n": 1}, tags=["managed-by:x"]
+    )
     copy = await copy_of(client, job.job_id, {"n": 2})
     assert (copy.payload, copy.schedule, copy.tags) == ({"n": 2}, None, ())
 

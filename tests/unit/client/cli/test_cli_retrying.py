@@ -50,7 +50,11 @@ def test_retry_options_build_a_retry_policy(words, retry) -> None:
 @pytest.mark.parametrize(
     ("words", "former", "retry"),
     [
-        ("--max-attempts 9", Retry(2, 50, backoff="fixed"), Retry(9, 50, backoff="fixed")),
+        (
+            "--max-attempts 9",
+            Retry(2, initial_ms=50, backoff="fixed"),
+            Retry(9, initial_ms=50, backoff="fixed"),
+        ),
         (
             "--retry-delay 2s",
             Retry(backoff="list", delays_ms=(1, 2)),

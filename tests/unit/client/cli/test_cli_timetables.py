@@ -341,12 +341,12 @@ def test_job_list_shows_names_and_paused_jobs(kit) -> None:
 
 
 def test_schedules_are_described_in_words() -> None:
-    rules = [EveryRule(60_000), CronRule("0 9 * * *"), AtRule([5]), AtRule([1, 2, 3])]
+    rules = [EveryRule(interval_ms=60_000), CronRule("0 9 * * *"), AtRule([5]), AtRule([1, 2, 3])]
     for schedule, words in (
         (None, "immediately"),
         (At(5), "at 5"),
-        (After(1_500), "after 1500ms"),
-        (Every(86_400_000), "every 1d"),
+        (After(delay_ms=1_500), "after 1500ms"),
+        (Every(interval_ms=86_400_000), "every 1d"),
         (Cron("@daily", "Asia/Tokyo"), "@daily (Asia/Tokyo)"),
         (Union(rules), "every 1m + 0 9 * * * (UTC) + at 5 + at 1 and 2 more"),
     ):
@@ -354,9 +354,9 @@ def test_schedules_are_described_in_words() -> None:
 
 
 def test_timetable_settings_are_listed_as_details() -> None:
-    assert details(After(5)) == []
+    assert details(After(delay_ms=5)) == []
     given = Every(
-        500,
+        interval_ms=500,
         max_runs=3,
         exclude=[DatesExcluded(["2026-12-25", "2026-12-31"], "UTC"), WindowExcluded("* 0 * * *")],
         catch_up="all",

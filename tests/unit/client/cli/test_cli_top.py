@@ -19,7 +19,7 @@ HOSTILE = "日本語\x1b]0;title\x07\n\u202e"
 
 @pytest.fixture
 async def overview():
-    @task(queue="mail", schedule=Every(10_000), retry=Retry(max_attempts=1))
+    @task(queue="mail", schedule=Every(interval_ms=10_000), retry=Retry(max_attempts=1))
     async def send():
         raise type(HOSTILE, (Exception,), {})
 

@@ -10,7 +10,7 @@ import pytest
 
 from support.tasks.durable import double
 from support.tasks.replays import HOUR, result_of, started
-from timeball.client import ScheduleWarning, Snooze, TaskFailed
+from timeball.client import TaskFailed
 
 
 @dataclass
@@ -179,24 +179,6 @@ async def test_a_renamed_call_is_warned_of(kind, caplog):
         await execution.cluster.advance(hours=2)
         assert "passed over the stored checkpoint 'charge'" in caplog.text
         assert "stored checkpoint 'charge'" in (await execution.view()).warnings[0]
-
-
-@pytest.mark.parametrize("how", ["sleep", "Snooze"])
-async def test_a_number_that_looks_like_seconds_is_warned_of(how):
-    runs = []
-
-    async def body(run):
-        runs.append(1)
-        if how == "sleep":
-            await run.sleep("nap", 3600)
-        elif len(runs) == 1:
-            raise Snooze(3600)
-
-    async with started(body) as execution:
-        with pytest.warns(ScheduleWarning, match=r"3600 means 3.6 s.*timedelta\(seconds=3600\)"):
-            await execution.result()
-        [warning] = (await execution.view()).warnings
-    assert warning.startswith(how)
 
 
 @pytest.mark.parametrize("codes", [(1234, 5678), (0.25, 0.75)])

@@ -185,7 +185,9 @@ async def test_continuing_a_run_of_an_edited_schedule_keeps_its_arguments():
     async with VirtualCluster() as cluster:
         client = cluster.client()
         async with Worker(client, tasks=[report]):
-            hourly = await report.with_options(schedule=Every(3_600_000)).submit(client, "sales")
+            hourly = await report.with_options(schedule=Every(interval_ms=3_600_000)).submit(
+                client, "sales"
+            )
             await asyncio.sleep(3_700)
             run_id = hourly.execution_id
             assert not (await client.continue_execution(run_id)).warnings
@@ -203,7 +205,9 @@ async def test_a_run_whose_arguments_were_not_kept_is_not_continued_after_an_edi
     monkeypatch.setattr(feature_levels, "KEPT_ARGUMENTS", 1_000)
     monkeypatch.setattr(feature_levels, "RUN_DEFINITIONS", 1_000)
     async with VirtualCluster() as cluster, Worker(client := cluster.client(), tasks=[report]):
-        hourly = await report.with_options(schedule=Every(3_600_000)).submit(client, "sales")
+        hourly = await report.with_options(schedule=Every(interval_ms=3_600_000)).submit(
+            client, "sales"
+        )
         await asyncio.sleep(3_700)
         await client.update_job(hourly.job_id, payload=report.envelope("costs"))
         with pytest.raises(Conflict, match="has been edited"):

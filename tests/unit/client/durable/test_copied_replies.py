@@ -1,6 +1,7 @@
 """A task that asks gets its reply, however busy the asked job is."""
 
 import asyncio
+from datetime import timedelta
 
 import pytest
 
@@ -77,7 +78,7 @@ async def asks_its_neighbour(clears_after_s: int = 0) -> None:
     run = current_execution()
 
     async def clear_inbox() -> None:
-        await run.sleep("wait", clears_after_s * 1_000)
+        await run.sleep("wait", timedelta(milliseconds=clears_after_s * 1_000))
         await run.receive("unread")
         await (await run.receive_request("question")).reply()
 

@@ -101,7 +101,7 @@ async def test_parent_and_workflow_learn_that_the_deadline_was_the_reason(cluste
 async def test_each_run_of_a_schedule_has_a_deadline_and_the_schedule_fails(cluster):
     client = cluster.client()
     call = {"task": endless.name, "args": {"how": "waits"}}
-    job = await client.put_job("report", schedule=Every(5 * 60_000), payload=call)
+    job = await client.put_job("report", schedule=Every(interval_ms=5 * 60_000), payload=call)
     await client.trigger_job(job.job_id)
     await client.update_job(job.job_id, deadline_ms=MINUTE)
     async with Worker(client, tasks=[endless]):
@@ -117,7 +117,9 @@ async def test_each_run_of_a_schedule_has_a_deadline_and_the_schedule_fails(clus
 async def test_deadline_of_a_scheduled_workflow_cancels_its_steps(cluster):
     client = cluster.client()
     steps = {"only": NewStep()}
-    job = await client.put_job("report", schedule=Every(3_600_000), steps=steps, deadline_ms=MINUTE)
+    job = await client.put_job(
+        "report", schedule=Every(interval_ms=3_600_000), steps=steps, deadline_ms=MINUTE
+    )
     run = await client.trigger_job(job.job_id)
     await cluster.advance(seconds=61)
     view = await client.execution(run.execution_id)

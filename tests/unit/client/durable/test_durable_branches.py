@@ -97,7 +97,7 @@ async def test_a_wait_ends_in_the_worker_while_a_checkpoint_is_in_flight():
         slept = asyncio.Event()
 
         async def sleeper():
-            await run.sleep("short", 1_000)
+            await run.sleep("short", timedelta(seconds=1))
             slept.set()
 
         await asyncio.gather(sleeper(), run.checkpoint("blocked", slept.wait))
@@ -185,7 +185,7 @@ async def shared_name(run):
 
 async def nested(run):
     async def outer():
-        await run.sleep("inner", 10)
+        await run.sleep("inner", timedelta(milliseconds=10))
 
     await run.checkpoint("outer", outer)
 

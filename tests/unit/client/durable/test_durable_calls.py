@@ -259,7 +259,7 @@ async def test_a_bare_except_can_neither_succeed_nor_store(snoozes):
 
 
 async def test_a_snooze_counts_only_when_it_is_raised():
-    shared, runs = Snooze(1_000), []
+    shared, runs = Snooze(delay_ms=1_000), []
 
     @task(retry=Retry(max_attempts=1))
     def poll() -> int:

@@ -110,7 +110,7 @@ def saga(error, form="except"):
             return "booked"
         caught.append(failure)
         await asyncio.gather(run.checkpoint("undo", int), run.checkpoint("notify", int))
-        await run.sleep("pause", 60_000)
+        await run.sleep("pause", timedelta(minutes=1))
         return "undone"
 
     def blocking() -> str:
@@ -149,7 +149,7 @@ async def test_a_value_that_looks_like_a_stored_error_is_returned():
     @task
     async def echo() -> dict[str, str]:
         value = await current_execution().checkpoint("value", lambda: {"$raised": "no"})
-        await current_execution().sleep("pause", 60_000)
+        await current_execution().sleep("pause", timedelta(minutes=1))
         return value
 
     assert await run_to_end(echo) == {"$raised": "no"}
@@ -171,7 +171,7 @@ async def test_a_call_that_is_tried_again_after_a_sleep_keeps_its_key():
                 await run.checkpoint("pay", pay)
                 paid += 1
             except ConnectionError:
-                await run.sleep("back off", 60_000)
+                await run.sleep("back off", timedelta(minutes=1))
 
     await run_to_end(pay_twice)
     assert [key == keys[0] for key in keys] == [True, True, True, False]
@@ -216,7 +216,7 @@ async def test_an_error_that_a_branch_has_caught_is_stored_before_a_suspension()
                 return "declined"
             return "paid"
 
-        return (await asyncio.gather(paying(), run.sleep("pause", 60_000)))[0]
+        return (await asyncio.gather(paying(), run.sleep("pause", timedelta(minutes=1))))[0]
 
     assert await run_to_end(book) == "declined"
 
@@ -244,7 +244,7 @@ def trip(reacts, ending="return"):
             name = "cancel" if reacts and errors else "seat"
             await run.checkpoint(name, effects.append, name)
             if ending == "resume":
-                await run.sleep("pause", 60_000)
+                await run.sleep("pause", timedelta(minutes=1))
 
         await asyncio.gather(paying(), flying(), return_exceptions=True)
         if errors:
@@ -280,7 +280,7 @@ async def test_an_operator_skips_a_message_of_the_wrong_type():
     async def count() -> list[int]:
         run = current_execution()
         numbers = [await run.receive("number", int) for _ in range(2)]
-        await run.sleep("pause", 60_000)
+        await run.sleep("pause", timedelta(minutes=1))
         return numbers
 
     async with VirtualCluster(patience_s=60) as cluster, Worker(cluster.client(), tasks=[count]):

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from datetime import timedelta
 
 import pytest
 
@@ -164,7 +165,7 @@ async def test_a_lost_worker_is_logged_once_despite_releases_and_resumptions(max
         run = current_execution()
         await run.checkpoint("slow", asyncio.sleep, 5)
         for _ in range(3):
-            await run.sleep("pause", 60_000)
+            await run.sleep("pause", timedelta(minutes=1))
 
     async with VirtualCluster(patience_s=60) as cluster:
         client = cluster.client()

@@ -39,7 +39,7 @@ async def store(number: int, parts: int, size: int, first: int = 0) -> None:
 @task(queue="big", retry=ONCE)
 async def sleeper(number: int, size: int = 60_000, sleep_ms: int = 20_000) -> None:
     await store(number, 4, size)
-    await current_execution().sleep("pause", sleep_ms)
+    await current_execution().sleep("pause", timedelta(milliseconds=sleep_ms))
     await store(number, 1, 10, first=4)
 
 
@@ -48,14 +48,14 @@ def blocking_sleeper(number: int) -> None:
     run = current_execution().sync
     for part in range(4):
         run.checkpoint("part", produce, number, part, 60_000)
-    run.sleep("pause", 20_000)
+    run.sleep("pause", timedelta(seconds=20))
 
 
 @task(queue="big", retry=ONCE)
 async def late_grower(number: int) -> None:
-    await current_execution().sleep("first", 10_000)
+    await current_execution().sleep("first", timedelta(seconds=10))
     await store(number, 4, 60_000)
-    await current_execution().sleep("second", 10_000)
+    await current_execution().sleep("second", timedelta(seconds=10))
 
 
 @task(queue="big", retry=ONCE)
@@ -185,7 +185,7 @@ async def test_plain_jobs_run_beside_tasks_that_sleep_for_days_in_a_full_queue()
     async with full(16 * MIB, big=MIB) as world:
         for number in range(20):
             await sleeper.submit(world.client, number, sleep_ms=3 * 86_400_000)
-        job = await plain.with_options(schedule=After(60_000)).submit(world.client)
+        job = await plain.with_options(schedule=After(delay_ms=60_000)).submit(world.client)
         async with Worker(world.client, tasks=[sleeper, plain]):
             await asyncio.wait_for(job.result(), 61)
             claimed = world.state.counters.claimed
@@ -507,7 +507,7 @@ async def test_holders_that_wait_for_replies_do_not_block_the_job_that_they_have
         run = current_execution()
         if role == "ask":
             asking = asyncio.ensure_future(run.ask("question", job_ids[0], "echo", "x", str))
-            await run.sleep("sent", 10_000)
+            await run.sleep("sent", timedelta(seconds=10))
             await store(1, 4, 60_000)
             await run.checkpoint("until the others are in line", asyncio.sleep, 70)
             await asking

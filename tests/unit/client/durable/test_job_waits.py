@@ -121,10 +121,12 @@ async def test_a_wait_that_loses_a_race_or_times_out_leaves_the_job_running():
     @task
     async def impatient() -> int:
         run, job = current_execution(), await report.aenqueue(6)
-        winner, _ = await run.first(run.wait_for("race", job), run.sleep("limit", 5_000))
+        winner, _ = await run.first(
+            run.wait_for("race", job), run.sleep("limit", timedelta(seconds=5))
+        )
         assert winner == "limit"
         with pytest.raises(BlockTimeout):
-            async with run.timeout("limit", 5_000):
+            async with run.timeout("limit", timedelta(seconds=5)):
                 await run.wait_for("limited", job)
         return (await run.wait_for("patient", job)).pages
 

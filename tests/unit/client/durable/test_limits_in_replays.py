@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 
 import anyio
@@ -140,7 +141,9 @@ async def test_a_message_can_extend_a_deadline(paid_s, outcome):
 async def test_a_deadline_that_is_moved_before_a_suspension_holds(extended):
     async def body(run):
         with pytest.raises(TimeoutError):
-            await extended(lambda: run.sleep("short", 1_000), lambda: run.receive("reply"))
+            await extended(
+                lambda: run.sleep("short", timedelta(seconds=1)), lambda: run.receive("reply")
+            )
 
     async with started(body) as execution:
         await execution.result()

@@ -1,6 +1,7 @@
 """Half of an emoji, which a model can send as a token, stops no job wherever a task puts it."""
 
 import logging
+from datetime import timedelta
 
 import pytest
 
@@ -16,7 +17,7 @@ async def test_an_item_arrives_as_it_was_written_and_a_replay_does_not_repeat_it
 
     async def body(run, _):
         write(*items)
-        await run.sleep("pause", 10_000)
+        await run.sleep("pause", timedelta(seconds=10))
 
     assert await follow(body) == items
 
@@ -44,7 +45,9 @@ async def test_progress_and_a_warning_are_shown():
     assert (execution.progress, execution.warnings) == ({"text": "a\ufffdb", "\ufffd": 1}, ("a?b",))
 
 
-@pytest.mark.parametrize("error", [ValueError, NonRetryable, lambda text: RetryLater(1, text)])
+@pytest.mark.parametrize(
+    "error", [ValueError, NonRetryable, lambda text: RetryLater(after_ms=1, message=text)]
+)
 async def test_an_error_is_reported_with_its_message_and_its_log(error):
     async def body(_):
         logging.getLogger("model").warning("got %s", HALF, extra={"token": HALF})
@@ -66,7 +69,7 @@ async def test_a_checkpoints_error_is_raised_again_in_a_replay():
             await run.checkpoint("ask", fail)
         except ValueError as error:
             seen.append(str(error))
-        await run.sleep("pause", 10_000)
+        await run.sleep("pause", timedelta(seconds=10))
 
     assert (await run_task(body)).state == "succeeded"
     assert seen == [HALF, HALF]
@@ -80,7 +83,7 @@ async def test_durable_calls_may_have_it_in_their_names_and_arguments():
             await run.checkpoint(f"tool {half}", calls.append, half)
         await run.checkpoint("send", run.client.send_message, run.execution_id, f"go {HALF}")
         await run.receive(f"go {HALF}")
-        await run.sleep(f"pause {HALF}", 10_000)
+        await run.sleep(f"pause {HALF}", timedelta(seconds=10))
 
     execution = await run_task(body)
     assert (execution.state, execution.warnings, calls) == ("succeeded", (), [HALF, "\ude00"])

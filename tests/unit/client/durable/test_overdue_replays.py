@@ -1,6 +1,7 @@
 """A task that a deadline has stopped repeats no step when its parent runs again."""
 
 import asyncio
+from datetime import timedelta
 
 import pytest
 
@@ -21,7 +22,7 @@ async def test_overdue_family_charges_once(action, stops_in, cleanup_ms):
         if stops_in == "step":
             await run.checkpoint("slow", is_fixed.wait)
         else:
-            async with run.timeout("limit", 3_600_000):
+            async with run.timeout("limit", timedelta(hours=1)):
                 await run.receive("go")
         return 7
 

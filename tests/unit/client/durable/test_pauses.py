@@ -169,7 +169,7 @@ async def test_replay_does_not_pause_a_job_again(cluster):
 
 async def test_one_run_of_a_schedule_is_paused_and_the_others_go_on(cluster):
     client = cluster.client()
-    job = await client.put_job("report", schedule=Every(60_000))
+    job = await client.put_job("report", schedule=Every(interval_ms=60_000))
     (planned,) = [run async for run in client.executions(job=job.job_id)]
     with pytest.raises(Conflict, match="pause the schedule"):
         await client.pause_execution(planned.execution_id)

@@ -90,7 +90,9 @@ async def test_a_replay_gets_the_answers_of_its_changes_and_makes_none():
         client = current_client()
         later = await double.with_options(delay=timedelta(days=9)).aenqueue(1)
         flow = await Workflow(inbox.step()).aenqueue()
-        named = await client.put_job("nightly", schedule=Every(86_400_000), queue="other")
+        named = await client.put_job(
+            "nightly", schedule=Every(interval_ms=86_400_000), queue="other"
+        )
         answers.append(
             [
                 await later.cancel(),

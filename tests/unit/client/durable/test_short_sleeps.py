@@ -1,6 +1,7 @@
 """A short sleep stays in its worker if that costs nothing, and never ends early."""
 
 import asyncio
+from datetime import timedelta
 
 import pytest
 
@@ -13,7 +14,7 @@ async def nap(duration_ms: int) -> float:
     clock = asyncio.get_running_loop().time
     run = current_execution()
     began = await run.checkpoint("before", now)
-    await run.sleep("nap", duration_ms)
+    await run.sleep("nap", timedelta(milliseconds=duration_ms))
     return round(1_000 * (clock() - began), 3)
 
 
@@ -32,17 +33,6 @@ async def test_short_sleeps_end_on_time_without_a_suspension():
         assert [one.status async for one in client.checkpoints(jobs[0].execution_id)] == [
             "done"
         ] * 2
-
-
-async def test_a_sleep_that_probably_means_seconds_warns():
-    @task
-    async def pause() -> None:
-        await current_execution().sleep("pause", 0.5)
-
-    async with VirtualCluster() as cluster, Worker(client := cluster.client(), tasks=[pause]):
-        with pytest.warns(RuntimeWarning, match="means milliseconds") as caught:
-            await (await pause.submit(client)).result()
-    assert caught[0].filename == __file__
 
 
 @pytest.mark.parametrize(
@@ -70,10 +60,12 @@ async def test_a_task_can_restart_and_suspend_after_a_short_sleep():
     @task
     async def loop() -> str:
         run = current_execution()
-        await run.sleep("pause", 100)
+        await run.sleep("pause", timedelta(milliseconds=100))
         if not run.restart_value(bool, False):
             run.restart(True)
-        _, word = await asyncio.gather(run.sleep("beside", 100), run.receive("word", str))
+        _, word = await asyncio.gather(
+            run.sleep("beside", timedelta(milliseconds=100)), run.receive("word", str)
+        )
         return word
 
     async with VirtualCluster() as cluster:

@@ -515,7 +515,7 @@ async def test_many_small_streams_leave_room_for_other_queues(monkeypatch):
 
     @task(queue="talk")
     async def writer() -> None:
-        await current_execution().sleep("until all have started", 10_000)
+        await current_execution().sleep("until all have started", timedelta(seconds=10))
         await emit("x" * 100_000)
         await current_execution().receive("never")
 

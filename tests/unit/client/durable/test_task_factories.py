@@ -80,7 +80,7 @@ async def test_an_exit_in_a_branch_fails_only_its_job(factory):
 
 async def test_the_application_gets_back_the_factory_that_it_has_set():
     loop = asyncio.get_running_loop()
-    async with started(lambda run: run.sleep("nap", 1_000)) as execution:
+    async with started(lambda run: run.sleep("nap", timedelta(seconds=1))) as execution:
         await execution.result()
         assert loop.get_task_factory() is None
         loop.set_task_factory(own_factory)

@@ -126,7 +126,7 @@ async def test_the_key_of_an_earlier_client_still_covers_the_headers_of_its_payl
 
 
 async def test_a_declared_schedule_has_no_headers_of_the_request_that_submits_it(client):
-    periodic = task(schedule=Every(60_000))(leaf.function)
+    periodic = task(schedule=Every(interval_ms=60_000))(leaf.function)
     periodic.before_enqueue(lambda job: job.headers.update(request="1"))
     client._middleware = (otel.trace_create,)
     with in_trace(1):

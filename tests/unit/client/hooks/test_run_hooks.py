@@ -65,7 +65,7 @@ async def run_once(cluster, one, payload=None, **worker_options):
     ("function", "error", "attempts"),
     [
         (raising(ValueError()), "ValueError", 2),
-        (raising(RetryLater(5)), "RetryLater", 2),
+        (raising(RetryLater(after_ms=5)), "RetryLater", 2),
         (raising(SystemExit()), "SystemExit", 2),
         (raising(NonRetryable()), "NonRetryable", 1),
         (raising(KeyError()), "KeyError", 1),

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import logging
+from datetime import timedelta
 
 import pytest
 import sentry_sdk
@@ -242,7 +243,7 @@ async def test_a_suspension_gives_no_event_and_middleware_no_error(cluster):
 
     @task(retry=ONCE)
     def pause() -> None:
-        current_execution().sync.sleep("pause", 10)
+        current_execution().sync.sleep("pause", timedelta(milliseconds=10))
 
     assert (await run(cluster.client(), pause, middleware=[watching])).state == "succeeded"
     assert events.sent == seen == []

@@ -91,7 +91,7 @@ def test_mistakes_in_a_declaration_are_refused():
     with pytest.raises(TypeError, match="colour"):
         digest.declare_schedule("eu", HOURLY, colour="red")
     with pytest.raises(TypeError, match="an Every, a Cron or a Union"):
-        digest.declare_schedule("eu", After(5))
+        digest.declare_schedule("eu", After(delay_ms=5))
     with pytest.raises(TypeError, match="idempotency_key does not apply"):
         digest.with_options(idempotency_key="k").declare_schedule("eu", HOURLY)
     digest.declare_schedule("eu", HOURLY, "eu")
@@ -178,7 +178,9 @@ async def test_app_prunes_deleted_modules_but_not_unimported_ones_or_other_apps(
     cluster, tmp_path, monkeypatch
 ):
     def release(app, *modules):
-        return [define(app.task(schedule=Every(60_000)), [], module) for module in modules]
+        return [
+            define(app.task(schedule=Every(interval_ms=60_000)), [], module) for module in modules
+        ]
 
     await asyncio.to_thread((tmp_path / "billing.py").touch)
     monkeypatch.syspath_prepend(tmp_path)

@@ -181,7 +181,7 @@ async def test_a_worker_for_part_of_a_module_does_not_disown_the_rest(cluster, m
 
 async def test_ended_periodic_job_is_not_restarted_by_a_declaration(cluster, caplog):
     ran = []
-    await start(cluster, release(Every(1_000, max_runs=2), ran))
+    await start(cluster, release(Every(interval_ms=1_000, max_runs=2), ran))
     await cluster.advance(minutes=3)
     assert len(ran) == 2
     assert "is ended" not in caplog.text
@@ -392,7 +392,7 @@ async def test_submit_of_a_periodic_task_warns_that_it_does_not_run_now(cluster)
 @pytest.mark.parametrize("end", ["passed", "reached", "cancelled"])
 async def test_workers_warn_only_of_a_schedule_that_ended_before_its_time(cluster, caplog, end):
     until = cluster.now + timedelta(seconds={"passed": -60, "reached": 2, "cancelled": 600}[end])
-    await start(cluster, release(Every(1_000, until=until), []))
+    await start(cluster, release(Every(interval_ms=1_000, until=until), []))
     if end == "cancelled":
         await cluster.api.cancel((await cluster.api.job_by_name(NAME)).job_id)
     await cluster.advance(seconds=20)

@@ -51,7 +51,7 @@ async def test_resumptions_are_not_counted_and_pass_the_jobs_that_wait(limits):
     @app.task(name="parent", hold_key=False)
     async def parent() -> None:
         run = current_execution()
-        await run.sleep("until all have started", 5_000)
+        await run.sleep("until all have started", timedelta(seconds=5))
         for number in range(3):
             await run.call(f"child {number}", child.step())
 
@@ -70,7 +70,7 @@ async def test_running_the_function_again_is_a_start(again):
 
     @app.task(name="poll", retry=Retry(max_attempts=2))
     async def poll() -> None:
-        await current_execution().sleep("first", 10_000)
+        await current_execution().sleep("first", timedelta(seconds=10))
         runs.append(now())
         if len(runs) == 1:
             raise again

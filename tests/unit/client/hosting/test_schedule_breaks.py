@@ -195,7 +195,9 @@ async def test_times_without_a_worker_use_up_max_runs_unless_all_are_buffered(
 async def test_full_buffer_skips_further_times_and_says_so():
     async with VirtualCluster(start=NOW) as cluster:
         api = cluster.client()
-        job = (await api.put_job("ann", schedule=Every(100, overlap="buffer_all"))).job_id
+        job = (
+            await api.put_job("ann", schedule=Every(interval_ms=100, overlap="buffer_all"))
+        ).job_id
         await cluster.advance(seconds=101)
         explained = await api.explain_job(job)
         assert explained.past[1].reason == "buffer_full"
@@ -231,7 +233,10 @@ async def test_buffer_all_is_shown_as_it_is(deliver, schedule):
     ("fields", "expected"),
     [
         ({"schedule": Every(months=1)}, Every(months=1)),
-        ({"schedule": Every(86_400_000), "exact_schedule": Every(months=1)}, Every(months=1)),
+        (
+            {"schedule": Every(interval_ms=86_400_000), "exact_schedule": Every(months=1)},
+            Every(months=1),
+        ),
         (
             {"schedule": Cron("@daily", overlap="buffer_one"), "exact_overlap": "buffer_all"},
             Cron("@daily", overlap="buffer_all", catch_up="one"),

@@ -277,8 +277,8 @@ async def test_last_run_of_a_schedule_moves_too(api):
 
     options = {"ran": (ran := []), "body": body, "retry": Retry(initial_ms=60_000)}
     old, new = release(**options), release(**options, queue="mail")
-    await old.aput_schedule("retried", Every(10_000, max_runs=1), "retried")
-    await old.aput_schedule("due", Every(20_000, max_runs=1), "due")
+    await old.aput_schedule("retried", Every(interval_ms=10_000, max_runs=1), "retried")
+    await old.aput_schedule("due", Every(interval_ms=20_000, max_runs=1), "due")
     await work(api, old, seconds=15)
     await asyncio.sleep(10)  # between the old workers and the new
     assert await findings(api, new) == ""

@@ -134,7 +134,7 @@ def test_skipped_timer_can_be_undone(cluster):
 async def test_skip_never_falls_on_the_time_after_a_run_that_is_leased_ahead():
     nodes = await AuthNodes().start()
     api, group = nodes.client(), (await nodes.serving()).group
-    job = group.state.job(int((await api.put_job("ann", schedule=Every(2_000))).job_id))
+    job = group.state.job(int((await api.put_job("ann", schedule=Every(interval_ms=2_000))).job_id))
     at_ms = job.planned_ms
     claim = asyncio.create_task(api.claim(worker="w", wait_ms=5_000))
     while not job.recurrence.live[at_ms].token:  # noqa: ASYNC110

@@ -51,7 +51,8 @@ def worker(*arguments):
         ("import timeball\n@timeball.on_shutdown\ndef down(): yield\n", "'down' is a generator"),
         (SEND + "@on_startup\ndef up(): 1 / 0\n", "hook 'up' failed: shop/tasks.py:5: ZeroDiv"),
         (
-            "import datetime\n@task(schedule=Every(1, datetime.datetime.now()))\ndef f(): ...\n",
+            "import datetime\n@task(schedule=Every(interval_ms=1, anchor=datetime.datetime.now()))"
+            "\ndef f(): ...\n",
             "shop/tasks.py:3: the periodic task 'f' is invalid: ",
         ),
     ],

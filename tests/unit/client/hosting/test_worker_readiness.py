@@ -15,7 +15,7 @@ app = App("shop")
 app.queue("default", max_concurrency=5)
 
 
-@app.task(name="report", schedule=Every(3_600_000))
+@app.task(name="report", schedule=Every(interval_ms=3_600_000))
 async def report() -> None:
     logging.getLogger(__name__).info("the job runs")
 

@@ -51,8 +51,8 @@ from timeball.client.testing import ImmediateCluster, allow_real_cluster
         {"idempotency_key": "k", "idempotency": Idempotency(window_ms=5, until="job_ends")},
         {"retry": Retry(initial_ms=10, max_ms=5)},
         {"retry": Retry(backoff="list")},
-        {"debounce": Debounce("k", 10, 5)},
-        {"debounce": Debounce("k", 10), "schedule": After(5)},
+        {"debounce": Debounce("k", delay_ms=10, max_wait_ms=5)},
+        {"debounce": Debounce("k", delay_ms=10), "schedule": After(delay_ms=5)},
     ],
     ids=str,
 )
@@ -111,19 +111,21 @@ def test_idempotency_key_and_debounce_work_across_direct_and_relayed_jobs(shop):
     direct = shop.send.with_options(idempotency_key="k").enqueue(1)
     repeat = shop.commit(1, idempotency_key="k")
     for number in (2, 3, 4):
-        shop.commit(number, debounce=Debounce("d", 60_000))
+        shop.commit(number, debounce=Debounce("d", delay_ms=60_000))
     shop.outbox.relay()
     assert shop.outbox.created(repeat.job_id).job_id == direct.job_id
     assert shop.numbers() == [1, 4]
 
 
 def test_debounced_row_does_not_overtake_an_earlier_one_that_waits(shop):
-    debounced = shop.send.with_options(debounce=Debounce("d", 60_000)).using(shop.connection)
+    debounced = shop.send.with_options(debounce=Debounce("d", delay_ms=60_000)).using(
+        shop.connection
+    )
     shop.client.update_queue("mail", max_bytes=5_000)
     with shop.connection:
         debounced.enqueue(1, "x" * 6_000)
         debounced.enqueue(2)
-    shop.commit(3, debounce=Debounce("other", 60_000))
+    shop.commit(3, debounce=Debounce("other", delay_ms=60_000))
     shop.sender().send()
     assert shop.states() == ["pending", "pending", "sent"]
     shop.client.update_queue("mail", max_bytes=50_000)
@@ -133,21 +135,21 @@ def test_debounced_row_does_not_overtake_an_earlier_one_that_waits(shop):
 
 def test_debounced_row_does_not_wait_for_one_that_is_refused(shop):
     shop.send.with_options(idempotency_key="k").enqueue(0)
-    shop.commit(1, debounce=Debounce("d", 60_000), idempotency_key="k")
-    shop.commit(2, debounce=Debounce("d", 60_000))
+    shop.commit(1, debounce=Debounce("d", delay_ms=60_000), idempotency_key="k")
+    shop.commit(2, debounce=Debounce("d", delay_ms=60_000))
     shop.outbox.relay()
     assert (shop.numbers(), shop.states()) == ([0, 2], ["refused", "done"])
 
 
 def test_delay_starts_when_the_cluster_accepts_the_job(shop):
-    job = shop.commit(1, schedule=After(60_000))
+    job = shop.commit(1, schedule=After(delay_ms=60_000))
     shop.cluster.advance(hours=1)
     [fire] = shop.outbox.created(job.job_id).next_fires
     assert shop.cluster.now.fromisoformat(fire) == shop.cluster.now + timedelta(minutes=1)
 
 
 def test_the_handle_of_a_row_sends_a_message_to_its_job(shop):
-    job = shop.commit(1, schedule=After(60_000))
+    job = shop.commit(1, schedule=After(delay_ms=60_000))
     sent = job.send_message("approval", {"by": "ann"})
     assert sent.execution_id == shop.outbox.created(job.job_id).execution_id
     assert [one.value for one in shop.client.unread_messages(sent.execution_id)] == [{"by": "ann"}]
@@ -224,7 +226,7 @@ def test_refused_row_is_kept_reported_and_blocks_no_other(shop, tmp_path, caplog
     def run(*words):
         return CliRunner().invoke(command, [*words, "--database", str(tmp_path / "shop.db")])
 
-    shop.send.with_options(idempotency_key="k", idempotency=Idempotency(1_000)).enqueue(0)
+    shop.send.with_options(idempotency_key="k", idempotency=Idempotency(window_ms=1_000)).enqueue(0)
     unknown, reused = shop.commit(1, queue="other"), shop.commit(2, idempotency_key="k")
     shop.commit(3)
     shop.outbox.relay()

@@ -14,7 +14,7 @@ from timeball.client.runtime.mistakes import warn_of_repeated_put
 from timeball.client.tasks import schedules
 from timeball.client.worker.hosting.discovery import Discovered
 
-HOURLY = Every(3_600_000)
+HOURLY = Every(interval_ms=3_600_000)
 
 
 def change(shop, number, *, checked=True, task=None):
@@ -163,7 +163,9 @@ def test_repeated_row_runs_an_immediate_schedule_once(shop):
 
 
 def test_rows_do_not_start_an_ended_schedule_again_until_one_deletes_it(shop, monkeypatch):
-    monkeypatch.setitem(globals(), "HOURLY", Every(3_600_000, max_runs=1, immediately=True))
+    monkeypatch.setitem(
+        globals(), "HOURLY", Every(interval_ms=3_600_000, max_runs=1, immediately=True)
+    )
     for number, created in ((1, 1), (1, 1), (None, 1), (1, 2)):
         change(shop, number)
         shop.outbox.relay()
@@ -187,7 +189,7 @@ def test_rows_give_notice_and_withdraw_it_however_they_are_batched(shop, monkeyp
     first = shop.client.preview_schedule(HOURLY).fires[0].nominal_at
     soon = datetime.fromisoformat(first) - timedelta(minutes=1)
     for number, until in enumerate([None, soon, None]):
-        monkeypatch.setitem(globals(), "HOURLY", Every(3_600_000, until=until))
+        monkeypatch.setitem(globals(), "HOURLY", Every(interval_ms=3_600_000, until=until))
         change(shop, number)
         if number < sent:
             shop.outbox.relay()
@@ -212,9 +214,9 @@ def test_sender_logs_the_warning_of_a_put_unless_a_delete_came_first(
     shop, monkeypatch, caplog, deletes, warning
 ):
     warn_of_repeated_put.cache_clear()
-    first = second = Every(3_600_000, max_runs=1, immediately=True)
+    first = second = Every(interval_ms=3_600_000, max_runs=1, immediately=True)
     if warning == "`anchor`":
-        first, second = HOURLY, Every(3_600_000, start="2020-01-01T00:17:01Z")
+        first, second = HOURLY, Every(interval_ms=3_600_000, start="2020-01-01T00:17:01Z")
     shop.send.put_schedule("ann", first, 1)
     monkeypatch.setitem(globals(), "HOURLY", second)
     for number in [None] * deletes + [1]:

@@ -1,6 +1,7 @@
 """An erase deletes a stored value at once, but no job with an equal value loses it."""
 
 import asyncio
+from datetime import timedelta
 
 import pytest
 
@@ -37,7 +38,7 @@ async def produce(kind: str) -> str:
     elif kind == "restart" and not run.restart_value(str, ""):
         run.restart(LARGE)
     if kind != "result":
-        await run.sleep("replay", 60_000)
+        await run.sleep("replay", timedelta(minutes=1))
         return ""
     return LARGE
 

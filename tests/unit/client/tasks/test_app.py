@@ -201,7 +201,7 @@ async def test_create_middleware_wraps_every_way_to_create_a_job(client, has_bat
 
     app = App("shop", create_middleware=[tagging], priority=7)
 
-    @app.task(schedule=Every(60_000))
+    @app.task(schedule=Every(interval_ms=60_000))
     def tick(number: int = 0) -> None: ...
 
     await tick.aenqueue()

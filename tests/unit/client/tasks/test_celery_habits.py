@@ -7,16 +7,7 @@ from unittest import mock
 
 import pytest
 
-from timeball.client import (
-    After,
-    App,
-    Every,
-    Retry,
-    ScheduleWarning,
-    Worker,
-    current_execution,
-    task,
-)
+from timeball.client import App, Retry, Worker, current_execution, task
 
 
 def plain(to: str = "ann") -> None: ...
@@ -78,21 +69,6 @@ def test_celery_attributes_are_missing_and_name_the_right_form(timeball_recordin
         with pytest.raises(AttributeError, match=f"has no '{name}': .*{re.escape(form)}"):
             getattr(owner, name)
     assert mock.create_autospec(send).enqueue() is not None
-
-
-@pytest.mark.parametrize(
-    "use",
-    [
-        lambda value: task(schedule=Every(value))(plain),
-        lambda value: send.with_options(schedule=After(value)),
-        lambda value: task(plain).declare_schedule("hourly", Every(value)),
-    ],
-)
-def test_schedule_that_looks_like_seconds_warns_at_the_caller(use):
-    with pytest.warns(ScheduleWarning, match=r"\(3600\) means 3.6 s") as caught:
-        use(3600)
-    assert [each.filename for each in caught] == [__file__]
-    use(timedelta(milliseconds=3600))  # a warning would fail the test
 
 
 def test_retry_on_warns_if_the_app_allows_one_attempt():

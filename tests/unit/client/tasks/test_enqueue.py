@@ -46,14 +46,14 @@ def in_new_loop(number: int) -> int:
     return double.get_result(asyncio.run(double.aenqueue(number)).execution_id)
 
 
-@app.task(schedule=Every(3_600_000))
+@app.task(schedule=Every(interval_ms=3_600_000))
 async def hourly(full: bool = False) -> bool:
     return full
 
 
 @app.task
 def schedule_in_thread() -> bool:
-    double.put_schedule("ann", Every(60_000), 1)
+    double.put_schedule("ann", Every(interval_ms=60_000), 1)
     hourly.submit(current_sync_client())
 
     async def in_loop():
@@ -118,7 +118,7 @@ async def test_batches_workflows_and_results_need_no_client(client):
 
 async def test_a_periodic_task_is_enqueued_once(client):
     now = await hourly.aenqueue()
-    later = await hourly.with_options(schedule=After(5_000)).aenqueue()
+    later = await hourly.with_options(schedule=After(delay_ms=5_000)).aenqueue()
     await asyncio.to_thread(hourly.enqueue, full=True)
     await hourly.aenqueue_many([()])
     assert len([job async for job in client.jobs()]) == 4
@@ -136,7 +136,7 @@ async def test_a_task_in_a_thread_manages_schedules(client):
 
 async def test_a_recurring_schedule_is_refused(client):
     with pytest.raises(TypeError, match="enqueue runs a task once"):
-        await double.with_options(schedule=Every(1_000)).aenqueue(1)
+        await double.with_options(schedule=Every(interval_ms=1_000)).aenqueue(1)
 
 
 async def test_blocking_the_loop_of_the_virtual_cluster_is_an_error(client):

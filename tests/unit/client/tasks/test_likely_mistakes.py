@@ -11,7 +11,7 @@ from unittest import mock
 import msgspec
 import pytest
 
-from timeball import App, Every, Retry, RetryLater, Snooze, Workflow, current_execution, task
+from timeball import App, Retry, Workflow, current_execution, task
 from timeball.client import SyncTaskJob, TaskJob, UsageWarning, Worker, current_sync_client
 from timeball.client.runtime import mistakes
 
@@ -73,24 +73,6 @@ async def test_blocking_wait_for_what_has_ended_does_not_warn(timeball_immediate
     Workflow(send.step()).enqueue().result(wait=HOUR)
     assert send.enqueue().result(wait=timedelta(0)) == "hello ann"
     assert await asyncio.to_thread(send.enqueue().result) == "hello ann"
-
-
-@pytest.mark.parametrize("kind", [RetryLater, Snooze])
-@pytest.mark.parametrize("number", [0.5, 5, 30, 60, 3_600])
-def test_delay_that_looks_like_seconds_warns(kind, number):
-    with warns_once(rf"timedelta\(seconds={number}\)"):
-        kind(number)
-
-
-def test_short_interval_that_looks_like_seconds_warns():
-    with warns_once(r"timedelta\(seconds=30\)"):
-        task(schedule=Every(30))(greet)
-
-
-@pytest.mark.filterwarnings("error")
-def test_delay_whose_unit_is_clear_does_not_warn():
-    assert RetryLater(after_ms=60).after_ms == copy.copy(Snooze(delay_ms=60)).delay_ms == 60
-    assert [RetryLater(each).after_ms for each in (0, 250, 5_000)] == [0, 250, 5_000]
 
 
 @pytest.mark.parametrize(
@@ -179,7 +161,7 @@ async def test_error_filter_fails_the_test_although_a_worker_retries_the_job(tim
     @task
     async def impatient() -> None:
         if current_execution().attempt == 1:
-            raise RetryLater(60)
+            mistakes.warn_of_mistake("probably a mistake")
 
     async with Worker(timeball_cluster.client(), tasks=[impatient]):
         with pytest.raises(UsageWarning), mistakes.reporting_to_test(has_workers=True):

@@ -113,7 +113,7 @@ def test_delay_and_run_at_are_schedules():
         ({"delay": 5}, "takes a timedelta"),
         ({"run_at": 5}, "takes a datetime"),
         ({"delay": HOUR, "run_at": moment}, "only one of"),
-        ({"delay": HOUR, "schedule": After(5)}, "only one of"),
+        ({"delay": HOUR, "schedule": After(delay_ms=5)}, "only one of"),
     ]:
         with pytest.raises(TypeError, match=message):
             of_call(**wrong)

@@ -73,7 +73,9 @@ async def test_every_kind_of_job_is_masked_in_lists_and_whole_by_its_id(client):
     await charge.submit(client, 7, CARD)
     await charge.submit_many(client, [(7, CARD)])
     await Workflow(charge.step(7, CARD)).submit(client)
-    await client.put_job("hourly", schedule=Every(3_600_000), payload=charge.envelope(7, CARD))
+    await client.put_job(
+        "hourly", schedule=Every(interval_ms=3_600_000), payload=charge.envelope(7, CARD)
+    )
     async with Worker(client, tasks=[parent]):
         await (await parent.submit(client)).result()
     jobs = [job async for job in client.jobs(task="charge")]
@@ -95,7 +97,7 @@ async def test_keys_and_tags_that_repeat_the_value_are_masked_but_keep_working(c
 
 
 async def test_conflict_does_not_quote_a_key_that_repeats_the_value(client):
-    job = {"schedule": Every(3_600_000), "payload": charge.envelope(7, CARD)}
+    job = {"schedule": Every(interval_ms=3_600_000), "payload": charge.envelope(7, CARD)}
     await client.put_job("hourly", partition_key=CARD, **job)
     with pytest.raises(Conflict, match=r"with '\*\*\*' and ''"):
         await client.put_job("hourly", **job)

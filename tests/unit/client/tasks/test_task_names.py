@@ -107,7 +107,7 @@ async def test_task_name_follows_a_changed_payload(cluster):
         await client.update_job(job.job_id, payload=payload)
         assert (await client.job(job.job_id)).task == name
     for each in (old, new):
-        await client.put_job("nightly", schedule=Every(60_000), payload=each.envelope())
+        await client.put_job("nightly", schedule=Every(interval_ms=60_000), payload=each.envelope())
         assert (await client.job_by_name("nightly")).task == each.name
 
 

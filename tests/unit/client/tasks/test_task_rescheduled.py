@@ -32,7 +32,7 @@ async def test_the_result_of_a_rescheduled_job_is_returned(client, already_waiti
     waiting = [asyncio.ensure_future(job.result()) for _ in range(already_waiting)]
     await asyncio.sleep(1)
     await client.update_job(job.job_id, schedule=After(2 * HOUR))
-    await client.update_job(job.job_id, schedule=After(1_000))
+    await client.update_job(job.job_id, schedule=After(delay_ms=1_000))
     assert await asyncio.gather(job.result(), *waiting) == [42] * (1 + already_waiting)
     assert await answer.result(client, job.execution_id) == 42
     assert (await client.execution(job.execution_id)).execution_id != job.execution_id
@@ -47,7 +47,7 @@ async def test_a_wrong_id_of_a_job_that_was_not_edited_is_not_found(client):
 @pytest.mark.parametrize("max_runs", [None, 1])
 async def test_the_handle_of_a_recurring_job_follows_its_new_schedule(client, max_runs):
     job = await answer.with_options(schedule=Every(HOUR)).submit(client)
-    await client.update_job(job.job_id, schedule=Every(60_000, max_runs=max_runs))
+    await client.update_job(job.job_id, schedule=Every(interval_ms=60_000, max_runs=max_runs))
     await asyncio.sleep(90)
     assert await job.result() == 42
 

@@ -122,7 +122,7 @@ async def test_app_sends_jobs_to_another_by_a_tag_that_its_own_workers_lack(clus
 
 
 async def test_schedule_file_keeps_the_app_of_a_job_that_it_adopts(cluster):
-    client, every = cluster.client(), Every(60_000)
+    client, every = cluster.client(), Every(interval_ms=60_000)
     await client.put_job("sync", schedule=every, payload=sender("blog").envelope())
     job = messages.JobPut(schedule=every, payload={"task": "send"}, tags=("managed-by:file",))
     for changes in (["tags"], []):

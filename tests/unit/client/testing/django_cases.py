@@ -87,7 +87,7 @@ def add_in_checkpoint(is_atomic: bool) -> int:
     with transaction.atomic() if is_atomic else contextlib.nullcontext():
         run.sync.checkpoint("count", rows.count)
         run.sync.checkpoint("add", transaction.atomic(add_row), "added")
-        run.sync.sleep("pause", 60_000)
+        run.sync.sleep("pause", timedelta(minutes=1))
     return rows.filter(model="added").count()
 
 
@@ -106,7 +106,7 @@ def count_later():
     run = current_execution()
     before = run.sync.checkpoint("count", rows.count)
     with contextlib.suppress(BaseException):
-        run.sync.sleep("pause", 86_400_000)
+        run.sync.sleep("pause", timedelta(days=1))
     return [before, rows.count()]
 
 
@@ -114,7 +114,7 @@ def count_later():
 async def acount_later():
     run = current_execution()
     before = await run.checkpoint("count", rows.count)
-    await run.sleep("pause", 86_400_000)
+    await run.sleep("pause", timedelta(days=1))
     return [before, await rows.acount()]
 
 

@@ -127,7 +127,7 @@ def test_retry_later_is_not_an_error(timeball_immediate):
     @task
     def poll() -> int:
         if current_execution().attempt == 1:
-            raise RetryLater(5_000)
+            raise RetryLater(after_ms=5_000)
         return 2
 
     assert poll.enqueue().result() == 2
@@ -190,7 +190,7 @@ def test_an_idempotency_key_runs_once(timeball_immediate):
 
 def test_debounced_enqueues_run_once_with_the_last_arguments(timeball_immediate):
     for to in ("ann", "bob"):
-        remind.with_options(debounce=Debounce("k", 1)).enqueue(to)
+        remind.with_options(debounce=Debounce("k", delay_ms=1)).enqueue(to)
     assert [each.args["to"] for each in timeball_immediate.enqueued()] == ["bob"]
     timeball_immediate.run_until_idle()
     assert recipients() == ["bob"]
@@ -258,7 +258,7 @@ def test_a_task_for_a_process_runs_inline(timeball_immediate):
 
 def test_recorded_jobs_run_only_on_request(timeball_recording):
     job = remind.enqueue("ann", date(2030, 5, 1))
-    remind.with_options(schedule=After(60_000), tags=["late"]).enqueue("bob")
+    remind.with_options(schedule=After(delay_ms=60_000), tags=["late"]).enqueue("bob")
     found = timeball_recording.assert_enqueued(remind, "bob")
     assert found.args == {"to": "bob", "day": date(2030, 1, 1)}
     assert (found.job.priority, found.job.tags) == (7, ("late",))

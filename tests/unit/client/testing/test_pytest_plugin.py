@@ -23,7 +23,8 @@ def anyio_backend():
 
 @pytest.mark.{runner}
 async def test_async(timeball_cluster):
-    job = await double.with_options(schedule=After(3_600_000)).submit(timeball_cluster.client(), 2)
+    later = double.with_options(schedule=After(delay_ms=3_600_000))
+    job = await later.submit(timeball_cluster.client(), 2)
     assert await job.result() == 4
     assert (timeball_cluster.now.year, timeball_cluster.now.hour) == (2030, 1)
 

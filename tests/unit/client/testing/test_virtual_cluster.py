@@ -188,7 +188,7 @@ async def test_handler_exception_controls_the_next_attempt(cluster, client) -> N
         if context.payload == "never":
             raise NonRetryable("no use")
         if context.attempt == 1:
-            raise RetryLater(90_000)
+            raise RetryLater(after_ms=90_000)
         return "at last"
 
     later, never = await client.create(payload="later"), await client.create(payload="never")
@@ -232,7 +232,7 @@ async def test_run_until_idle_ignores_future_occurrences_of_a_timetable(cluster,
 async def test_run_until_idle_waits_for_the_retry_of_an_occurrence(cluster, client) -> None:
     async def handler(context: ExecutionContext) -> None:
         if context.attempt == 1:
-            raise RetryLater(60_000)
+            raise RetryLater(after_ms=60_000)
 
     await client.create(schedule=Every(interval_ms=3_600_000))
     async with Worker(client, "default", handler):

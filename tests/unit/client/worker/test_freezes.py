@@ -94,7 +94,7 @@ async def test_a_wait_with_a_limit_outlasts_freezes(options, is_shared):
     if is_shared:
         shared = SharedWaits(LoopSignal, client._policy.now_ms)
         client._shared_waits = lambda: shared
-    job = await client.create(schedule=After(91_500))
+    job = await client.create(schedule=After(delay_ms=91_500))
     async with Worker(client, "default", partial(work_for, 0)):
         waits = asyncio.gather(*(client.wait(job.execution_id, wait_ms=5_000) for _ in range(12)))
         for _ in range(2):

@@ -2,6 +2,7 @@
 
 import sys
 import tomllib
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,7 @@ async def test_workers_warn_once_of_an_untested_python(monkeypatch, caplog, behi
     monkeypatch.setattr(python_version, "NEWEST_TESTED", (3, sys.version_info.minor - behind))
     python_version.warn_if_untested.cache_clear()
     for _ in range(2):
-        await result_of(lambda run: run.sleep("nap", 1_000))
+        await result_of(lambda run: run.sleep("nap", timedelta(seconds=1)))
     assert caplog.text.count("is tested up to Python") == behind
 
 

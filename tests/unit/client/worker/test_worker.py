@@ -128,7 +128,7 @@ def test_more_completions_than_a_batch_holds_are_all_reported(kit) -> None:
     ("error", "expected"),
     [
         (ValueError("no such order"), {"error_type": "ValueError", "message": "no such order"}),
-        (RetryLater(250), {"retry_after_ms": 250, "error_type": "RetryLater"}),
+        (RetryLater(after_ms=250), {"retry_after_ms": 250, "error_type": "RetryLater"}),
         (NonRetryable("poison"), {"non_retryable": True, "message": "poison"}),
         (KeyError("k"), {"message": "'k'"}),
         (ValueError("x" * 5_000), {"message": "x" * 1_999 + "…"}),

@@ -95,7 +95,7 @@ async def test_an_exit_in_an_async_handler_fails_only_its_attempt(cluster, misbe
 async def test_a_failure_is_logged_with_task_execution_attempt_and_traceback(cluster, caplog):
     @task(retry=Retry(max_attempts=2))
     async def charge(planned: bool) -> None:
-        raise RetryLater(10**18) if planned else ValueError("no such card")
+        raise RetryLater(after_ms=10**18) if planned else ValueError("no such card")
 
     client = cluster.client()
     job, postponed = await charge.submit(client, False), await charge.submit(client, True)

@@ -268,7 +268,7 @@ async def test_slot_is_freed_only_when_its_thread_returns(kit) -> None:
 
     def handler(context):
         if context.token == 1_001:
-            assert context.lost.wait_in_thread(20_000)
+            assert context.lost.wait_in_thread(timeout_ms=20_000)
             loop.call_soon_threadsafe(reported.set)
             go.wait(20)
 

@@ -134,7 +134,7 @@ async def test_workflow_cancel_cancels_its_steps_and_runs_cleanup_unless_forced(
     timeball_cluster, force, clean_up
 ):
     client = timeball_cluster.client()
-    later = square.with_options(schedule=After(3_600_000)).step(1)
+    later = square.with_options(schedule=After(delay_ms=3_600_000)).step(1)
     run = await Workflow(later, note.step(1).after(later, when="always")).submit(client)
     with pytest.raises(Conflict):
         await client.retry_workflow(run.workflow_id)

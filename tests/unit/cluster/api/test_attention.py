@@ -47,7 +47,9 @@ async def test_a_queue_is_listed_with_its_reason_after_30_seconds(cluster):
 
 async def test_a_failed_schedule_and_its_dead_letter_are_listed_until_they_are_old(cluster):
     client = cluster.client()
-    job = await client.put_job("sync", schedule=Every(10_000), retry=Retry(max_attempts=1))
+    job = await client.put_job(
+        "sync", schedule=Every(interval_ms=10_000), retry=Retry(max_attempts=1)
+    )
     (lease,) = (await client.claim(worker="w", wait_ms=20_000)).executions
     await client.fail([Failure(lease.execution_id, lease.token, "OSError")])
     (failed,) = [one for one in (await client.findings()).findings if one.subject == "schedules"]
@@ -84,7 +86,7 @@ async def test_a_new_leader_lists_findings_as_soon_as_it_serves(monkeypatch):
     monkeypatch.setattr(Forwarder, "ask", ask_in_memory)
     nodes = await AuthNodes("abc").start()
     await nodes.create()
-    await nodes.client().put_job("sync", schedule=Every(10_000))
+    await nodes.client().put_job("sync", schedule=Every(interval_ms=10_000))
     nodes.kill(old := (await nodes.serving()).me.name)
     for pause_s in (0, 0.01, 1, 10, 60):
         await asyncio.sleep(pause_s)

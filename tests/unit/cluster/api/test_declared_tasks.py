@@ -49,7 +49,7 @@ OPTIONS = {
     "pin": {"pinned": True},
     "on_end": {"on_end": Reaction("ended", "status", "shop", retry=Retry(initial=SECOND))},
     "deadline_ms": {"deadline": SECOND},
-    "batch": {"batch": Batch(5, 100)},
+    "batch": {"batch": Batch(5, wait_ms=100)},
     "limits": {
         "limits": [
             Limit("tenant").per("order.customer").cost("order.total"),

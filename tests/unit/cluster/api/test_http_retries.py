@@ -48,7 +48,16 @@ def test_contradictory_retry_policy_is_rejected_with_its_field(
 def test_retry_policy_round_trips_and_the_default_is_stored_as_none() -> None:
     assert parse_retry_policy(messages.Retry(), "") is None
     assert parse_retry_policy(messages.Retry(backoff="exponential", initial_ms=1_000), "") is None
-    retry = messages.Retry(7, 20, 300, 900, 40, "list", (20, 30), ("KeyError",))
+    retry = messages.Retry(
+        7,
+        initial_ms=20,
+        multiplier_pct=300,
+        max_ms=900,
+        jitter_pct=40,
+        backoff="list",
+        delays_ms=(20, 30),
+        non_retryable_errors=("KeyError",),
+    )
     policy = RetryPolicy(7, 20, 300, 900, 40, "list", (20, 30), ("KeyError",))
     assert parse_retry_policy(retry, "") == policy
     assert render_policy(policy) == retry

@@ -10,7 +10,7 @@ from timeball.client import After
 
 async def waiting_execution():
     nodes = await AuthNodes().start()
-    job = await nodes.client().create(schedule=After(3_600_000))
+    job = await nodes.client().create(schedule=After(delay_ms=3_600_000))
     return nodes, f"/v1/executions/{job.execution_id}"
 
 

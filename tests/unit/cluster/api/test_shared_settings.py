@@ -83,6 +83,6 @@ async def test_each_job_of_a_batch_is_parsed_as_if_it_were_alone(tmp_path):
         together = settings(await client.create_many(jobs))
         assert together == settings([(await client.create_many([job]))[0] for job in jobs])
         assert settings(await client.create_many([first] * 3)) == [together[0]] * 3
-        late = replace(first, schedule=Every(60_000, jitter_ms=30_000))
+        late = replace(first, schedule=Every(interval_ms=60_000, jitter_ms=30_000))
         with pytest.raises(InvalidRequest, match=r"jobs\[1\]\.expires_after_ms"):
             await client.create_many([first, late])

@@ -183,7 +183,7 @@ async def test_replay_by_filter_runs_the_newest_debounced_payload_last(
     client = await nodes.ready()
     for payload in range(8):
         await client.create(
-            queue="mail", payload=payload, debounce=Debounce("k", 1), retry=Retry(1)
+            queue="mail", payload=payload, debounce=Debounce("k", delay_ms=1), retry=Retry(1)
         )
         await nodes.finish(error="E")
         await nodes.run(error="E", payload="plain")
@@ -201,7 +201,7 @@ async def test_replay_by_filter_runs_the_newest_debounced_payload_last(
 async def test_repeated_replay_by_filter_lists_the_same_deferred_letters(history_nodes):
     nodes = history_nodes()
     client = await nodes.ready()
-    created = await client.create(queue="mail", debounce=Debounce("k", 1), retry=Retry(1))
+    created = await client.create(queue="mail", debounce=Debounce("k", delay_ms=1), retry=Retry(1))
     await nodes.finish(error="E")
     await nodes.run(error="E")
     headers = {"timeball_request_id": "r", "prefer": "debounced=deferred"}

@@ -88,7 +88,9 @@ async def test_api_key_for_another_queue_finds_nothing_in_the_archive(history_no
 async def test_archived_runs_of_a_schedule_are_listed_and_explained_once_each(history_nodes):
     nodes = history_nodes()
     client = await nodes.ready()
-    job = (await client.create(queue="mail", schedule=Every(1_000), retry=Retry(1))).job_id
+    job = (
+        await client.create(queue="mail", schedule=Every(interval_ms=1_000), retry=Retry(1))
+    ).job_id
     ran = [(await nodes.finish(error=None if n % 2 else "E"))[0] for n in range(8)]
     ran = (ran + await nodes.finish(22))[::-1]
     await client.pause_job(job)
@@ -118,7 +120,7 @@ async def test_archived_runs_of_a_schedule_are_listed_and_explained_once_each(hi
 async def test_expired_runs_are_explained_although_later_ones_ended_out_of_order(history_nodes):
     nodes = history_nodes(archive="keep_ms = 20000\nkeep_runs = 0")
     client = await nodes.ready()
-    job = (await client.create(queue="mail", schedule=Every(1_000, max_runs=9))).job_id
+    job = (await client.create(queue="mail", schedule=Every(interval_ms=1_000, max_runs=9))).job_id
     await nodes.finish(2)
     await asyncio.sleep(30)
     claimed = await client.claim(worker="w", queue="mail", max_executions=6)

@@ -34,9 +34,9 @@ async def test_each_search_filter_finds_its_executions_newest_first(history_node
     dead = await nodes.run(3, error="KeyError", task="send", worker="w2", tags=["eu"])
     ended_ms = nodes.true_ms()
     keyed = await nodes.run(queue="bills", idempotency_key="a' OR 1 --", payload={"to": "é"})
-    cancelled = await client.create(queue="mail", schedule=After(60_000))
+    cancelled = await client.create(queue="mail", schedule=After(delay_ms=60_000))
     await client.cancel(cancelled.job_id)
-    await client.create(queue="mail", schedule=After(60_000))
+    await client.create(queue="mail", schedule=After(delay_ms=60_000))
     for filters, expected in [
         ({}, [cancelled.execution_id, *keyed, *dead, *plain]),
         ({"queue": "bills"}, keyed),
@@ -93,7 +93,9 @@ async def test_search_finds_unfinished_executions_behind_a_backlog(history_nodes
     retry, running, leased = (lease.execution_id for lease in leases)
     await client.fail([Failure(retry, leases[0].token, "KeyError")])
     await client.start([Hold(running, leases[1].token)])
-    backlog = await client.create_many([NewJob(queue="later", schedule=After(10**6))] * 600)
+    backlog = await client.create_many(
+        [NewJob(queue="later", schedule=After(delay_ms=10**6))] * 600
+    )
     waiting = [one.execution_id for one in reversed(backlog)]
     monkeypatch.setattr(memory, "MAX_SCANNED", 10)
     for state, expected in {"retry": retry, "running": running, "leased": leased}.items():

@@ -163,7 +163,7 @@ async def test_replaying_an_archived_workflow_run_needs_access_to_its_step_queue
     nodes = history_nodes(keep=2)
     client = await nodes.ready()
     first = "other" if since == "the start" else "mail"
-    twice = Every(60_000, max_runs=2)
+    twice = Every(interval_ms=60_000, max_runs=2)
     job_id = await scheduled(nodes, first, schedule=twice)
     await asyncio.sleep(30)
     await nodes.finish(queue=first, error="E")

@@ -13,7 +13,7 @@ from timeball.cluster.archive.storage import reader, value_index
 from timeball.cluster.history import memory
 from timeball.cluster.search import pending
 
-LATER = After(10**9)
+LATER = After(delay_ms=10**9)
 ORDER = {
     "order": 1042,
     "code": "1043",

@@ -79,11 +79,13 @@ async def unfinished(client, query):
 async def test_view_that_fails_is_rebuilt_and_reported(history_nodes, bug, view, owner, method):
     nodes = history_nodes()
     client = await nodes.ready()
-    edited = await client.create(queue="later", payload={"order": 1}, schedule=After(10**9))
+    edited = await client.create(
+        queue="later", payload={"order": 1}, schedule=After(delay_ms=10**9)
+    )
     assert await unfinished(client, "order=1") == [edited.execution_id]
     bug(owner, method)
     await client.update_job(edited.job_id, payload={"order": 2})
-    job = await client.create(queue="mail", schedule=After(100))
+    job = await client.create(queue="mail", schedule=After(delay_ms=100))
     await asyncio.sleep(0.2)
     for _ in range(10):
         claim = await client.claim(worker="w", queue="mail", wait_ms=500, lease_ms=1_000)

@@ -111,7 +111,9 @@ async def test_a_dead_step_stays_while_its_workflow_runs(history_nodes):
 async def test_a_workflow_stays_as_long_as_the_dead_run_of_its_schedule(history_nodes):
     nodes, client = await started(history_nodes)
     steps = {"a": NewStep(queue="short", retry=ONCE)}
-    await client.put_job("nightly", queue="plain", schedule=Every(1_000, max_runs=1), steps=steps)
+    await client.put_job(
+        "nightly", queue="plain", schedule=Every(interval_ms=1_000, max_runs=1), steps=steps
+    )
     dead = await pay_and_die(client)
     await compact_after(nodes, SHORT_S)
     await client.replay(await nodes.listed(client.search_executions(queue="plain", state="dead")))

@@ -28,7 +28,7 @@ from timeball.cluster.backup.restore import fence_old_cluster
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import bulk
 
-LATER = After(3_600_000)
+LATER = After(delay_ms=3_600_000)
 
 
 @pytest.fixture(autouse=True)
@@ -200,7 +200,7 @@ async def test_only_a_bulk_cancel_asks_running_executions_to_stop(history_nodes)
 async def test_emptying_a_queue_cancels_the_backlog_of_a_schedule_but_keeps_it(history_nodes):
     nodes = history_nodes()
     client = await nodes.ready()
-    job = await client.create(queue="mail", schedule=Every(1_000, overlap="allow"))
+    job = await client.create(queue="mail", schedule=Every(interval_ms=1_000, overlap="allow"))
     await asyncio.sleep(10.5)
     backlog = len(await unfinished(nodes)) - 1
     assert backlog >= 10
@@ -219,7 +219,7 @@ async def test_bulk_steps_are_smaller_for_runs_that_wait_in_line(history_nodes, 
     client = await nodes.ready()
     monkeypatch.setattr(bulk_runner, "STEP_COMPARISONS", 1)
     job = await client.create(
-        queue="mail", schedule=Every(3_600_000, anchor=0, overlap="buffer_one")
+        queue="mail", schedule=Every(interval_ms=3_600_000, anchor=0, overlap="buffer_one")
     )
     await client.backfill_job(
         job.job_id, start=nodes.true_ms() - 8 * 3_600_000, until=nodes.true_ms() - 60_000
@@ -265,7 +265,7 @@ async def test_moved_jobs_keep_their_ids_and_order_and_go_to_the_new_queue(histo
     nodes = history_nodes()
     client = await nodes.ready()
     ids = await submit(client, 10, task="send", requires=[], partition_key="k")
-    [delayed] = await submit(client, 1, schedule=After(2_000))
+    [delayed] = await submit(client, 1, schedule=After(delay_ms=2_000))
     assert await previewed_and_done(client, "move", queue="mail", to_queue="b") == (11, {})
     assert list((await reloaded(nodes)).queues) == ["b"]
     assert await claim(client) == []
@@ -360,7 +360,9 @@ async def test_bulk_retry_reaches_the_archive_and_runs_each_dead_letter_once(his
 
 async def die_debounced(nodes, payloads):
     for payload in payloads:
-        await submit(nodes.client(), 1, payload=payload, debounce=Debounce("k", 1), retry=Retry(1))
+        await submit(
+            nodes.client(), 1, payload=payload, debounce=Debounce("k", delay_ms=1), retry=Retry(1)
+        )
         await nodes.finish(error="E")
         await nodes.run(error="E", payload="plain")
 

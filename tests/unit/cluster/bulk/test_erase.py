@@ -127,7 +127,7 @@ async def test_erase_by_id_takes_one_job_or_one_run_and_is_audited(history_nodes
 async def test_erase_names_what_is_unfinished_and_keeps_what_that_needs(history_nodes):
     nodes = history_nodes(keep=0)
     client = await nodes.ready()
-    waiting = await client.create(queue="mail", payload=call(NAME), schedule=After(10**7))
+    waiting = await client.create(queue="mail", payload=call(NAME), schedule=After(delay_ms=10**7))
     paused = (await client.create(queue="mail", payload=call(NAME), schedule=HOURLY)).job_id
     await client.pause_job(paused)
     steps = {"a": NewStep(queue="mail", payload=call(NAME)), "b": NewStep(queue="x", after=["a"])}

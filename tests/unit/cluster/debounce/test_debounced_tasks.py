@@ -22,7 +22,7 @@ from timeball.client import (
 from timeball.client.testing import VirtualCluster
 
 SECOND = timedelta(seconds=1)
-KEYED = Debounce("k", 1_000)
+KEYED = Debounce("k", delay_ms=1_000)
 
 
 @pytest.fixture
@@ -110,7 +110,7 @@ async def test_follow_ups_are_debounced(cluster, client):
 @pytest.mark.parametrize(
     ("options", "field"),
     [
-        ({"schedule": After(5)}, "schedule"),
+        ({"schedule": After(delay_ms=5)}, "schedule"),
         ({"expires_after_ms": 5}, "expires_after_ms"),
         (
             {"idempotency_key": "a", "idempotency": Idempotency(until="job_ends")},
@@ -118,8 +118,11 @@ async def test_follow_ups_are_debounced(cluster, client):
         ),
         ({"debounce": Debounce("k")}, "debounce.delay_ms"),
         ({"debounce": Debounce(delay_ms=5)}, "debounce.key"),
-        ({"debounce": Debounce("k", 5, 4)}, "debounce.max_wait_ms"),
-        ({"debounce": Debounce("k", 5, per="a.c"), "payload": {"a": {"b": 1}}}, "debounce.per"),
+        ({"debounce": Debounce("k", delay_ms=5, max_wait_ms=4)}, "debounce.max_wait_ms"),
+        (
+            {"debounce": Debounce("k", delay_ms=5, per="a.c"), "payload": {"a": {"b": 1}}},
+            "debounce.per",
+        ),
     ],
 )
 async def test_invalid_debounced_job_is_refused_with_its_field(client, options, field):

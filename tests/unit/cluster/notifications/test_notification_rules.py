@@ -137,7 +137,7 @@ async def test_filters_select_the_deaths_that_a_rule_counts(history_nodes):
     await kill(client, 1, "mail")
     await kill(client, 2, "other", task="a")
     await kill(client, 3, "other", task="ab", tags=("vip", "x"))
-    job = await client.put_job("nightly", queue="other", schedule=Every(3_600_000))
+    job = await client.put_job("nightly", queue="other", schedule=Every(interval_ms=3_600_000))
     await client.trigger_job(job.job_id)
     await fail_all(client, "other")
     counts = {rule.name: rule.count for rule in await client.notification_rules()}
@@ -249,7 +249,9 @@ async def test_sensitive_argument_is_in_no_notification(history_nodes, mark):
     await put(client, When("schedule_overdue", for_ms=1_000), name="schedules")
     call = {"task": "pay", "args": {"card": "4111-x", "order": 7}, **mark}
     await client.create_workflow({"pay": NewStep(queue="mail", payload=call)}, name="checkout")
-    job = await client.put_job("renew", queue="mail", payload=call, schedule=Every(3_600_000))
+    job = await client.put_job(
+        "renew", queue="mail", payload=call, schedule=Every(interval_ms=3_600_000)
+    )
     await client.trigger_job(job.job_id)
     if not mark:
         task = DeclaredTask("pay", "mail", "1", "", TaskDefinition(sensitive=("card",)))
@@ -279,8 +281,8 @@ async def test_dead_command_is_reported_with_the_end_of_its_output(history_nodes
 async def test_overdue_schedule_is_reported_with_its_cause_until_it_succeeds(history_nodes):
     client = await history_nodes().ready()
     await put(client, When("schedule_overdue", for_ms=2_000))
-    await client.put_job("weekly", queue="other", schedule=Every(7 * 86_400_000))
-    job = await client.put_job("nightly", queue="mail", schedule=Every(86_400_000))
+    await client.put_job("weekly", queue="other", schedule=Every(interval_ms=7 * 86_400_000))
+    job = await client.put_job("nightly", queue="mail", schedule=Every(interval_ms=86_400_000))
     await client.trigger_job(job.job_id)
     await fail_all(client, "mail")
     (firing,) = await receive(client, 8)
@@ -301,7 +303,7 @@ async def test_rule_reports_a_schedule_that_it_names_and_that_is_gone(history_no
     client = await history_nodes().ready()
     names = ("backup", "paused", "later", "none-*")
     await put(client, When("schedule_overdue", for_ms=10_000, schedules=names))
-    daily = {"queue": "mail", "schedule": Every(86_400_000)}
+    daily = {"queue": "mail", "schedule": Every(interval_ms=86_400_000)}
     backup = await client.put_job("backup", **daily)
     await client.pause_job((await client.put_job("paused", **daily)).job_id)
     await client.cancel(backup.job_id)
@@ -320,9 +322,9 @@ async def test_more_overdue_schedules_than_a_rule_stores_are_counted(history_nod
     monkeypatch.setattr(notifier, "MAX_SUBJECTS", 2)
     client = await history_nodes().ready()
     await put(client, When("schedule_overdue", for_ms=1_000))
-    await client.put_job("weekly", queue="other", schedule=Every(7 * 86_400_000))
+    await client.put_job("weekly", queue="other", schedule=Every(interval_ms=7 * 86_400_000))
     for name in "abc":
-        job = await client.put_job(name, queue="mail", schedule=Every(86_400_000))
+        job = await client.put_job(name, queue="mail", schedule=Every(interval_ms=86_400_000))
         await client.trigger_job(job.job_id)
     await fail_all(client, "mail")
     assert [one.title for one in await receive(client, 7)] == ["3 schedules are overdue: a, b, …"]

@@ -55,8 +55,10 @@ def draw(rng, period, now_ms):
     interval, cron = span // 15 + rng.choice([0, 0, 7_000, 1]), rng.choice(CRONS[period])
     kinds = [
         lambda: Cron(cron, "Europe/Berlin", **options),
-        lambda: Every(interval, anchor=now_ms + rng.randrange(-span, span // 3), **options),
-        lambda: Every(interval, immediately=True, **options),
+        lambda: Every(
+            interval_ms=interval, anchor=now_ms + rng.randrange(-span, span // 3), **options
+        ),
+        lambda: Every(interval_ms=interval, immediately=True, **options),
         lambda: Every(DAY, time_zone="Europe/Berlin", **options),
         lambda: Union([Cron(cron), At(now_ms + rng.randrange(span))], **options),
     ]

@@ -186,8 +186,10 @@ async def test_combination_without_a_meaning_is_refused(cluster, schedule, field
 
 
 def test_options_that_are_not_set_reach_neither_older_nodes_nor_digests():
-    stated = Every(1_000, months=None, time_zone=None, after_end=False, immediately=False)
-    assert stated == Every(1_000)
+    stated = Every(
+        interval_ms=1_000, months=None, time_zone=None, after_end=False, immediately=False
+    )
+    assert stated == Every(interval_ms=1_000)
     assert msgspec.msgpack.decode(canonical(stated))["type"] == "every"
 
 

@@ -19,7 +19,9 @@ KEYS = {"concurrency_key": f"card:{CARD}", "partition_key": "eu", "tags": [f"car
 @virtual
 async def test_client_gets_the_values_only_on_request_and_not_with_the_role_read():
     nodes = await AuthNodes().start()
-    job_id = (await nodes.client().put_job("renew", payload=CALL, schedule=Every(10**7))).job_id
+    job_id = (
+        await nodes.client().put_job("renew", payload=CALL, schedule=Every(interval_ms=10**7))
+    ).job_id
     for role in ("submit", "read", "operate", "admin"):
         client = nodes.client(await nodes.create_key(role, role))
         for read, name in ((client.job, job_id), (client.job_by_name, "renew")):
@@ -48,7 +50,7 @@ async def test_schedule_of_a_task_has_its_values_except_for_the_role_read():
 
     nodes = await AuthNodes().start()
     with working_with(nodes.client()):
-        await renew.aput_schedule("ann", Every(10**7), int(CARD))
+        await renew.aput_schedule("ann", Every(interval_ms=10**7), int(CARD))
     for role, card in (("submit", int(CARD)), ("read", "***")):
         with working_with(nodes.client(await nodes.create_key(role, role))):
             assert (await renew.aget_schedule("ann")).args == {"card": card}
@@ -74,7 +76,7 @@ async def test_previous_release_asks_by_stating_no_preference(sign):
 async def test_masked_value_is_not_written_back():
     client = (await AuthNodes().start()).client()
     call = CALL | {"headers": {"token": CARD}}
-    job_id = (await client.put_job("renew", payload=call, schedule=Every(10**7))).job_id
+    job_id = (await client.put_job("renew", payload=call, schedule=Every(interval_ms=10**7))).job_id
     masked = (await client.job(job_id)).payload
     without_list = {"task": "charge", "args": masked["args"]}
     for payload in (masked, without_list, masked | {"args": CALL["args"]}):
@@ -93,11 +95,11 @@ async def test_masked_value_is_not_written_back():
 @virtual
 async def test_masked_arguments_are_not_written_back_without_their_list(how, task):
     client = (await AuthNodes().start()).client()
-    job_id = (await client.put_job("renew", payload=CALL, schedule=Every(10**7))).job_id
+    job_id = (await client.put_job("renew", payload=CALL, schedule=Every(interval_ms=10**7))).job_id
     write = {
         "update": partial(client.update_job, job_id),
         "rerun": partial(client.rerun, job_id),
-        "put": partial(client.put_job, "renew", schedule=Every(10**7)),
+        "put": partial(client.put_job, "renew", schedule=Every(interval_ms=10**7)),
     }[how]
     with pytest.raises(InvalidRequest, match="is the mask of"):
         await write(payload={"task": task, "args": (await client.job(job_id)).payload["args"]})
@@ -108,7 +110,7 @@ async def test_masked_arguments_are_not_written_back_without_their_list(how, tas
 @virtual
 async def test_argument_stays_sensitive_when_its_job_gets_another_task():
     client = (await AuthNodes().start()).client()
-    job_id = (await client.put_job("renew", payload=CALL, schedule=Every(10**7))).job_id
+    job_id = (await client.put_job("renew", payload=CALL, schedule=Every(interval_ms=10**7))).job_id
     await client.update_job(job_id, payload={"task": "renamed", "args": CALL["args"]})
     assert (await client.job(job_id)).payload["args"] == {"order": 7, "card": "***"}
 

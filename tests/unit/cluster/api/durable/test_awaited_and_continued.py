@@ -173,10 +173,14 @@ async def test_a_continued_run_of_an_edited_schedule_has_the_limits_of_its_paylo
     client = await history_nodes().ready()
     await client.set_limit("api", max_concurrency=1)
     old, new = (LimitUse("api", "old"),), (LimitUse("api", "new"),)
-    job = await client.put_job("s", queue="q", payload=1, schedule=Every(3_600_000), limits=old)
+    job = await client.put_job(
+        "s", queue="q", payload=1, schedule=Every(interval_ms=3_600_000), limits=old
+    )
     await client.trigger_job(job.job_id)
     (run,) = (await client.claim(worker="w", queue="q")).executions
-    await client.put_job("s", queue="q", payload=2, schedule=Every(3_600_000), limits=new)
+    await client.put_job(
+        "s", queue="q", payload=2, schedule=Every(interval_ms=3_600_000), limits=new
+    )
     await client.fail([Failure(run.execution_id, run.token, non_retryable=True)])
     copy = await client.job((await client.continue_execution(run.execution_id)).job_id)
     assert (copy.payload, copy.limits) == (1, old)

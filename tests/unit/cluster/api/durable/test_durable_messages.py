@@ -87,8 +87,8 @@ def test_a_message_value_that_would_change_is_an_error():
 @virtual
 async def test_a_job_handle_sends_to_its_execution_even_after_a_reschedule(history_nodes):
     client = await history_nodes().ready()
-    job = await fulfil.with_options(schedule=After(60_000)).submit(client, 7)
-    await client.update_job(job.job_id, schedule=After(1_000))
+    job = await fulfil.with_options(schedule=After(delay_ms=60_000)).submit(client, 7)
+    await client.update_job(job.job_id, schedule=After(delay_ms=1_000))
     sent = await job.send_message("approval", Approval("ann"))
     [unread] = [one async for one in client.unread_messages(sent.execution_id)]
     assert unread.value == {"by": "ann", "at": "2030-01-01T12:00:00Z"}
@@ -122,7 +122,7 @@ async def test_a_key_must_name_one_execution_that_the_caller_may_see(history_nod
     assert by_scope.execution_id == jobs["a"].execution_id
     with pytest.raises(PermissionDenied):
         await limited.send_message(None, "go", idempotency_key="k", queue="b")
-    await client.create(queue="b", idempotency_key="hidden", schedule=Every(60_000))
+    await client.create(queue="b", idempotency_key="hidden", schedule=Every(interval_ms=60_000))
     await nodes.run(queue="c", idempotency_key="ended")
     for key in ("hidden", "ended"):
         with pytest.raises(NotFound, match="no job has the key"):
@@ -229,7 +229,7 @@ async def test_a_send_needs_no_archive_and_reads_none_for_a_random_id(history_no
 @virtual
 async def test_an_occurrence_that_may_still_be_withdrawn_takes_no_message(history_nodes):
     client = await history_nodes().ready()
-    job = await client.create(queue="mail", schedule=Every(60_000))
+    job = await client.create(queue="mail", schedule=Every(interval_ms=60_000))
     await (await Run.claim(client)).complete()
     [planned] = [one async for one in client.executions(job=job.job_id) if one.state == "scheduled"]
     with pytest.raises(Conflict, match="not due yet"):

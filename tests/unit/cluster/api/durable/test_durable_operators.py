@@ -68,7 +68,7 @@ async def test_a_graph_names_its_suspended_steps(history_nodes):
 @virtual
 async def test_a_suspended_occurrence_is_explained_as_fired(history_nodes):
     client = await history_nodes().ready()
-    run = await Run.start(client, schedule=Every(30_000))
+    run = await Run.start(client, schedule=Every(interval_ms=30_000))
     await run.suspend(delay_ms=DAY_MS)
     past = (await client.explain_job(run.delivery.job_id)).past
     [outcome] = [one for one in past if one.execution_id == run.id]

@@ -61,7 +61,7 @@ async def is_cancelled_while_due(client):
 
 @ending
 async def is_cancelled_before_it_is_due(client):
-    await cancelled(client, schedule=After(HOUR_MS), expires_after_ms=2 * HOUR_MS)
+    await cancelled(client, schedule=After(delay_ms=HOUR_MS), expires_after_ms=2 * HOUR_MS)
 
 
 @ending
@@ -80,7 +80,7 @@ async def is_cancelled_while_debounced(client):
 
 @ending
 async def is_cancelled_while_it_recurs(client):
-    await cancelled(client, schedule=Every(HOUR_MS))
+    await cancelled(client, schedule=Every(interval_ms=HOUR_MS))
 
 
 @ending

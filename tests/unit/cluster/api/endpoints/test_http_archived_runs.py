@@ -68,7 +68,7 @@ async def ran_around_two_gaps(nodes):
     """Run a job at seconds 0, 3, 4, 7 and 8. The overlap rule skips 1 and 2, a pause 5 and 6."""
     client = await nodes.ready()
     start_ms = nodes.true_ms() + 1_000
-    every = Every(1_000, anchor=start_ms, overlap="skip")
+    every = Every(interval_ms=1_000, anchor=start_ms, overlap="skip")
     job_id = (await client.put_job("often", queue="mail", schedule=every)).job_id
     await asyncio.sleep(3.5)
     for _ in range(3):
@@ -111,7 +111,7 @@ async def test_backfill_repeats_no_run_and_warns_of_skipped_executions(
 async def test_backfill_warns_if_an_edit_hides_which_times_have_run(history_nodes):  # noqa: F811
     nodes = history_nodes(keep=0, archive=NO_ARCHIVE)
     client, job_id, start_ms = await ran_around_two_gaps(nodes)
-    await client.update_job(job_id, schedule=Every(500, anchor=start_ms))
+    await client.update_job(job_id, schedule=Every(interval_ms=500, anchor=start_ms))
     filled = await client.backfill_job(job_id, start=start_ms + 3_100, until=start_ms + 3_900)
     assert seconds(filled.created, start_ms) == [3.5]
     assert "may have run before" in filled.warnings[0]
@@ -144,7 +144,7 @@ async def test_replayed_run_that_succeeds_before_the_next_write_is_no_dead_lette
 async def test_explain_counts_the_deleted_dead_runs_around_a_replayed_one(history_nodes):  # noqa: F811
     nodes = history_nodes(keep=2, archive="enabled = false")
     client = await nodes.ready()
-    every = Every(1_000, max_runs=5, overlap="allow")
+    every = Every(interval_ms=1_000, max_runs=5, overlap="allow")
     job_id = (await client.put_job("often", queue="mail", schedule=every, retry=Retry(1))).job_id
     dead = [*await nodes.finish(error="Boom"), *await nodes.finish(error="Boom")]
     await client.replay(dead[1:])

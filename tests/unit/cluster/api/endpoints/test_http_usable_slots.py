@@ -56,7 +56,7 @@ async def test_keda_reads_the_number_with_a_key_of_one_queue():
 
 async def test_queue_limits_and_pauses_leave_jobs_out(api):
     await create(api, 30)
-    await create(api, 5, schedule=After(60_000))
+    await create(api, 5, schedule=After(delay_ms=60_000))
     await claim(api, 2)
     assert await slots(api) == (await api.queue("default")).usable_slots == 30
     await api.update_queue("default", max_concurrency=8)
