@@ -272,7 +272,7 @@ class PlainRun:
         if name.startswith("sent") or (name == "late" and self.has_late):
             await asyncio.sleep(0)
             return name
-        await self.sleep(name, timedelta(milliseconds=timeout_ms))
+        await self.sleep(name, timeout_ms)
         raise ReceiveTimeout
 
     async def receive_request(self, name, _type):
