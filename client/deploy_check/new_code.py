@@ -8,15 +8,12 @@ module or queue. A *verdict* is a problem that was found, so None means that the
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextvars import copy_context
-from types import SimpleNamespace
 from typing import Any
 
 from timeball.client.definitions.sensitive import names_in
 from timeball.client.deploy_check.report import Verdict
 from timeball.client.handlers.outcomes import failed
 from timeball.client.messages import FoundExecution, Reaction, TaskView, is_reference
-from timeball.client.runtime.running import EXECUTION
 from timeball.client.tasks import Task
 from timeball.client.tasks.endings import ending_parameter
 from timeball.client.tasks.envelope import envelope_of
@@ -116,8 +113,7 @@ def check_arguments(task: Task[..., Any], payload: Any) -> Verdict | None:
     if is_reference(payload) or (type(payload) is dict and is_reference(payload.get("types"))):
         return _UNREAD
     try:
-        # In a copy of the context, because `_decode` sets a stand-in for the running execution.
-        return copy_context().run(_decode, task, payload)
+        return _decode(task, payload)
     except Exception as error:  # noqa: BLE001 (validators and codecs are the user's code)
         return _misfit(failed(error).message)
 
@@ -132,16 +128,11 @@ def _decode(task: Task[..., Any], payload: Any) -> Verdict | None:
     unread = {name for name, value in call.args.items() if name in masked or is_reference(value)}
     # A workflow step gets its inputs from earlier steps, so they have no values yet.
     left_out = frozenset({*unread, INPUTS, *call.args.get(INPUTS, ())})
-    lost_fields: list[str] = []
-    # Decoding warns the running execution of each stored field that the new class would lose.
-    EXECUTION.set(SimpleNamespace(warn=lost_fields.append))
     task._parameters.decode(
         {name: value for name, value in call.args.items() if name not in left_out},
         [hint for hint in call.types if hint[1] not in left_out],
         left_out,
     )
-    if lost_fields:
-        return Verdict("error", lost_fields[0])
     return _UNREAD if unread else None
 
 

@@ -1,7 +1,8 @@
 """Tells a worker, before it starts a job, whether the job's arguments fit its function.
 
-Only the names count. An unknown or a missing one means that the job was enqueued by other code,
-whose workers may be on their way or still running. A value of the wrong type fails the attempt.
+Only the names count, also those of the fields within an argument. An unknown or a missing one means
+that the job was enqueued by other code, whose workers may be on their way or still running. A value
+of the wrong type fails the attempt.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from datetime import timedelta
 from typing import Any
 
 from timeball.client.messages import MAX_DELAY_MS
+from timeball.client.tasks.arguments import Parameters
 from timeball.client.workflows.steps import INPUTS
 
 WAIT_FOR_WORKER = timedelta(hours=1)
@@ -19,7 +21,13 @@ WAIT_FOR_WORKER = timedelta(hours=1)
 class Fit:
     """The parameters of one task, and how long its jobs wait for a worker that has theirs."""
 
-    def __init__(self, task: str, signature: inspect.Signature, wait: timedelta | None) -> None:
+    def __init__(
+        self,
+        task: str,
+        signature: inspect.Signature,
+        wait: timedelta | None,
+        typed: Parameters | None = None,
+    ) -> None:
         """Raises TypeError or ValueError for an invalid `wait`."""
         given: object = WAIT_FOR_WORKER if wait is None else wait
         if not isinstance(given, timedelta):
@@ -34,11 +42,20 @@ class Fit:
         self._known = frozenset(each.name for each in named)
         self._required = frozenset(each.name for each in named if each.default is each.empty)
         self._takes_any = len(named) < len(parameters)
-        self.shape = [(x.name, int(x.kind), x.default is x.empty) for x in parameters]
+        self._typed = typed
+
+    @property
+    def shape(self) -> list[Any]:
         """Equal for functions that accept the same calls."""
+        parameters = self._signature.parameters.values()
+        records = self._typed.records.items() if self._typed else ()
+        named = [(x.name, int(x.kind), x.default is x.empty) for x in parameters]
+        return [*named, *((name, check.shape) for name, check in records)]
 
     def misfit(self, args: dict[str, Any]) -> str:
         """Return what does not fit in the `args` of a payload; "" if everything does."""
+        if self._typed and self._typed.records and (found := self._typed.unknown_field(args)):
+            return found
         names: Any = args.keys()
         # A worker calls this for every job, and most jobs give all arguments.
         if names == self._known:

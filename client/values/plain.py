@@ -21,6 +21,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from enum import Enum
 from pathlib import Path, PurePath, PurePosixPath
 from typing import Any, get_origin
 from uuid import UUID
@@ -36,7 +37,14 @@ from timeball.client.values.codecs import Codec
 from timeball.client.values.equality import is_cache, is_equal, own_verdict
 from timeball.client.values.pydantic_models import TAG
 from timeball.client.values.remedies import REMEDY, ROW_REMEDY, has_rows
-from timeball.client.values.rewriting import INSIDE, Altered, Place, rewrite, set_field
+from timeball.client.values.rewriting import (
+    INSIDE,
+    Altered,
+    Place,
+    rewrite,
+    set_field,
+    unannotated_part,
+)
 from timeball.client.values.simple import is_unicode
 
 TypeHint = list[str | int]
@@ -53,6 +61,8 @@ _SCALARS: dict[str, type] = {
 _NATIVE = (bytes, bytearray, memoryview, *_TIMES, UUID, Decimal)
 _CHOICE = "as:"
 """Begins a hint that names a member of a union, where another member would fit too."""
+_AS_BASE = "base"
+"""Marks, only within `find_hints`, a value that would arrive as its base class."""
 _NUMPY_SCALAR = "numpy.generic"
 UNSET_FIELDS = "unset:"
 """Begins a hint that lists the fields of a Pydantic model that were left at their defaults."""
@@ -243,14 +253,22 @@ def with_native_types(value: Any, *, paths: bool = False, str_keys: bool = True)
     return to_builtins(value, kept, str_keys)
 
 
-def find_hints(name: str, sent: Any, decoded: Any, choices: Mapping[str, type]) -> list[TypeHint]:
+def find_hints(
+    name: str, sent: Any, decoded: Any, choices: Mapping[str, type], kind: Any = None
+) -> list[TypeHint]:
     """Return the hints that make a decoded value equal to the one sent. Raises `Altered`.
 
-    This is the one rule for arguments, results and step outputs.
+    This is the one rule for arguments, results and step outputs. With the annotation as `kind`, a
+    value that is read otherwise than its base class arrives as that only where `kind` asks for it.
     """
     hints: list[TypeHint] = []
     _compare(sent, decoded, (name,), hints, choices)
-    return hints
+    for mark, *path in hints if kind is not None else ():
+        if mark == _AS_BASE and (part := unannotated_part(sent, kind, path[1:])) is not None:
+            lost = "the keys of this dict" if type(part) is dict else f"this {type(part).__name__}"
+            remedy = "annotate its type, or the built-in type if that is all the reader needs"
+            raise Altered(f"{lost} would arrive as a built-in type; {remedy}", tuple(path))
+    return hints and [hint for hint in hints if hint[0] != _AS_BASE]
 
 
 def convert(plain: Any, kind: Any) -> Any:
@@ -365,6 +383,8 @@ def _compare(
         with suppress(ValueError, TypeError):
             decoded = _retyped(decoded, _CHOICE + kind.__name__, choices)
             hints.append([_CHOICE + kind.__name__, *path])
+    if kind is not type(decoded) and _is_read_otherwise(kind):
+        hints.append([_AS_BASE, *path])
     if isinstance(sent, dict) and isinstance(decoded, dict):
         if list(sent) != list(decoded):
             if (name := surrogates.hint_for(sent)) and len(sent) == len(decoded):
@@ -374,10 +394,11 @@ def _compare(
                 return
             remedy = "use string keys, or annotate the key type, as in dict[int, str]"
             raise Altered(f"the keys would not arrive as they are; {remedy}", path)
-        for position, (key, inner) in enumerate(decoded.items()):
-            _compare(
-                sent[key], inner, (*path, key if type(key) is str else position), hints, choices
-            )
+        for position, (given, key) in enumerate(zip(sent, decoded, strict=True)):
+            if type(given) is not type(key) and isinstance(given, Enum):
+                hints.append([_AS_BASE, *path])
+            place = (*path, key if type(key) is str else position)
+            _compare(sent[key], decoded[key], place, hints, choices)
     elif isinstance(sent, list | tuple | set | frozenset) and isinstance(decoded, list | tuple):
         if len(sent) != len(decoded):
             raise Altered(f"{len(sent)} items would arrive as {len(decoded)}", path)
@@ -414,6 +435,11 @@ def _compare(
             except ValueError:  # a validator has changed it
                 continue
         raise _different(sent, decoded, path)
+
+
+def _is_read_otherwise(kind: type) -> bool:
+    """An enum's member is read with `is`, a named tuple by name, and a `Counter` by any key."""
+    return issubclass(kind, Enum) or hasattr(kind, "_fields") or hasattr(kind, "__missing__")
 
 
 def _hints_for(sent: Any, kind: type) -> Sequence[str]:

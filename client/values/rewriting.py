@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from itertools import islice
 from typing import Annotated, Any, Final, NotRequired, Required, get_args, get_origin
 
 import msgspec
@@ -83,6 +84,22 @@ def alternatives(kind: Any) -> list[Any]:
         is_wrapped = get_origin(each) in (Annotated, Required, NotRequired, Final)
         found += alternatives(get_args(each)[0]) if is_wrapped else [each]
     return found
+
+
+def unannotated_part(value: Any, kind: Any, path: Sequence[Any]) -> Any:
+    """Return the part of a value at the path of a hint, if no annotation names its type; or None.
+
+    The fields of a record count as annotated: its class may be a library's, which no user can edit.
+    """
+    for step in path:
+        if not isinstance(value, dict | list | tuple | set | frozenset):
+            return None
+        kind = _types_of_parts(kind, value)(step)
+        if isinstance(value, list | tuple) or (isinstance(value, dict) and isinstance(step, str)):
+            value = value[step]
+        else:  # by position
+            value = next(islice(value.values() if isinstance(value, dict) else value, step, None))
+    return value if all(each in (Any, object) for each in alternatives(kind)) else None
 
 
 def _types_of_parts(kind: Any, value: Any) -> Callable[[Any], Any]:

@@ -25,6 +25,7 @@ from timeball.client.values.annotations import (
     SETS,
     Unresolved,
     expand,
+    fields_of,
     is_hashable,
     members,
     parts,
@@ -39,8 +40,8 @@ from timeball.client.values.decoders import (
 from timeball.client.values.plain import apply_hints, dumped, find_hints, to_plain
 from timeball.client.values.record_defaults import note_records
 from timeball.client.values.remedies import REMEDY, ROW_REMEDY, has_rows
-from timeball.client.values.renamed_fields import FieldCheck
 from timeball.client.values.rewriting import INSIDE, Altered, alternatives, rewrite
+from timeball.client.values.schemas.unknown_fields import UnknownFields, is_renamed
 from timeball.client.values.set_order import sort_sets
 from timeball.client.values.unchecked import UNCHECKED
 from timeball.client.values.utc_offsets import with_offsets
@@ -59,7 +60,6 @@ class ValueType:
         simple_types: The types of which every value is valid and arrives as it is, such as `int`.
         has_dumpers: Whether Pydantic encodes a part of it, so that each value needs `adapt`.
         loaded: The parts that Pydantic decodes, apart from single models.
-        fields: Finds the fields that were renamed since a value was stored.
     """
 
     def __init__(self, kind: Any) -> None:
@@ -71,7 +71,6 @@ class ValueType:
         self.loaded = decoders.loaded
         self._dumpers = decoders.dumpers
         self.has_dumpers = bool(decoders.dumpers)
-        self.fields = FieldCheck(kind)
         # The decoder is fixed now, so a later codec for one of these classes is refused.
         codecs.note_use(parts(kind))
         # A replay must recognise these records in payloads, to hash them without their defaults.
@@ -92,6 +91,18 @@ class ValueType:
         """Whether decoding by this type never converts a value, as with `list[str]`."""
         kinds = [get_origin(kind) or kind for kind in map(expand, parts(self.kind))]
         return not has_other_keys(self.kind) and all(kind in _JSON for kind in kinds)
+
+    @functools.cached_property
+    def unknown_fields(self) -> UnknownFields:
+        """Finds the fields of a stored value that this type would drop."""
+        from timeball.client.values.schemas.of_types import TypeSchemas  # which imports this module
+
+        definitions: dict[str, Any] = {}
+        has_records = any(
+            pydantic_models.is_model_class(each) or fields_of(each) for each in parts(self.kind)
+        )
+        schema = TypeSchemas(self, "", definitions).describe(self.kind) if has_records else {}
+        return UnknownFields(schema, definitions)
 
     @functools.cached_property
     def keeping_plain(self) -> ValueType:
@@ -187,10 +198,9 @@ class ValueType:
 
     def decode_stored(self, plain: Any) -> Any:
         """Like `decode`, for a value that earlier code may have stored."""
-        value = self.decode(plain)
-        if self.fields.has_records:
-            self.fields.warn("a stored value", plain, value)
-        return value
+        if found := self.unknown_fields.find(plain, is_renamed):
+            raise ValueError(f"{found}, whose value would be lost; keep that field")
+        return self.decode(plain)
 
     def collect(self, items: list[Any]) -> Any:
         """Return items as a set if this is a type of set, and else as they are."""
@@ -276,7 +286,7 @@ def compare_result(result: Any, plain: Any, kind: ValueType) -> ResultTypes:
         except ValueError as error:  # a later step may accept what its own annotation does not
             decoded = plain
             mismatch = f"result: {error}"
-        return ResultTypes(find_hints("result", result, decoded, kind.choices) or ())
+        return ResultTypes(find_hints("result", result, decoded, kind.choices, kind.kind) or ())
     except Altered as altered:
         return ResultTypes(altered=mismatch or f"{altered.field}: {altered.detail}")
     except Exception as error:  # noqa: BLE001 (validators and comparisons are the user's code)

@@ -93,6 +93,8 @@ class PydanticSchemas(GenerateJsonSchema):
         if kind.startswith("function-") and _is_application_code(schema["function"]["function"]):
             # A node runs no code of the application, so it must let pass what a validator may
             # convert. An after-validator gets only values that fit the schema.
+            if kind != "function-after" and described.get("additionalProperties") is False:
+                del described["additionalProperties"]
             return with_facts(described, has_validator=kind != "function-after")
         if kind.startswith("function-") or kind == "lax-or-strict":
             if schema.get("schema", {}).get("type") in ("url", "multi-host-url"):
@@ -116,7 +118,9 @@ class PydanticSchemas(GenerateJsonSchema):
             names = getattr(schema.get("cls") or schema["function"], "_fields", ())
             return with_facts(described, attributes={name: at for at, name in enumerate(names)})
         if kind == "model-fields":
-            return self._with_aliases(schema["fields"], described)
+            return self._closed(schema, self._with_aliases(schema["fields"], described))
+        if kind in ("dataclass-args", "typed-dict"):
+            return self._closed(schema, described)
         is_smart = kind == "union" and schema.get("mode") != "left_to_right"
         return with_facts(described, is_smart=is_smart and "anyOf" in described)
 
@@ -144,15 +148,23 @@ class PydanticSchemas(GenerateJsonSchema):
         core = to_jsonable_python(core, inf_nan_mode="strings")
         return with_facts(described, core=core, config=config, constraints=constraints)
 
+    def _closed(self, schema: Any, described: Schema) -> Schema:
+        """Refuse the fields that Pydantic would drop, unless the class says `extra="ignore"`."""
+        fields = schema["fields"]
+        fields = fields if isinstance(fields, dict) else {each["name"]: each for each in fields}
+        read = {path[0] for name, x in fields.items() for path in [[name], *_alias_paths(x)]}
+        says = "extra_fields_behavior" in self._settings or schema.get("extra_behavior")
+        if says or not read <= described["properties"].keys():
+            return described
+        return described | {"additionalProperties": False}
+
     def _with_aliases(self, fields: dict[str, Any], described: Schema) -> Schema:
         """The worker reads a field by its alias too, so the node must check that property."""
         properties = described["properties"]
         aliases = {}
         for name, field in fields.items():
-            given = field.get("validation_alias", [])
-            for path in [[given]] if isinstance(given, str) else given:
-                is_name = isinstance(path, list) and len(path) == 1
-                if is_name and name in properties and path[0] not in properties:
+            for path in _alias_paths(field):
+                if len(path) == 1 and name in properties and path[0] not in properties:
                     aliases[path[0]] = name
                     own = properties[name].items()
                     properties[path[0]] = {key: each for key, each in own if key != "default"}
@@ -198,6 +210,14 @@ class SentByMsgspec(PydanticSchemas):
     """For a type that Pydantic only decodes, such as a union of a model and a `timedelta`."""
 
     _is_sent_by_msgspec = True
+
+
+def _alias_paths(field: Any) -> list[list[Any]]:
+    """Return the other places from which a field is read. Pydantic has three forms for them."""
+    given = field.get("validation_alias", [])
+    if isinstance(given, str):
+        return [[given]]
+    return given if all(isinstance(each, list) for each in given) else [given]
 
 
 def _core_type(described: Schema) -> str:

@@ -183,10 +183,9 @@ class TypeSchemas:
                 del schema["maxItems"]
             return with_facts(schema, attributes=places)
         schema = {"type": "object", "properties": properties, "required": required}
+        schema["additionalProperties"] = False  # decoding would drop them
         if cls.__doc__ and not cls.__doc__.startswith(f"{cls.__name__}("):  # else it has defaults
             schema["description"] = " ".join(cls.__doc__.split())
-        if config and config.forbid_unknown_fields:
-            schema["additionalProperties"] = False
         if config and config.omit_defaults:
             omitted = [x.name for x in fields if x.factory in (NODEFAULT, list, set, dict)]
             schema = with_facts(schema, omitted=omitted)

@@ -35,7 +35,7 @@ async def with_renamed_field(number: int, to: Renamed): ...
         (with_required, {}, "order.note: required field is missing"),
         (without_one, {}, "order.to: unknown field"),
         (with_other_type, {}, "order.number: Expected"),
-        (with_renamed_field, {}, "its value is lost"),
+        (with_renamed_field, {}, "has no field"),
     ],
 )
 async def test_pending_jobs_need_their_task_and_arguments(client, function, options, expected):

@@ -1,9 +1,11 @@
 """One rule for arguments, results and step outputs: a value arrives equal, or an error names it."""
 
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import date
 from decimal import Decimal
+from enum import IntEnum, IntFlag, StrEnum
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple, TypedDict
 from uuid import UUID
@@ -107,6 +109,10 @@ class Link(NamedTuple):
     target: UUID | str
 
 
+Colour, Rank = StrEnum("Colour", "red"), IntEnum("Rank", "first")
+Access = IntFlag("Access", "read write")
+
+
 def giving(value, annotation=Any, **options):
     async def give():
         return value
@@ -156,6 +162,15 @@ async def output_of(give, annotation, listed=False):
         (list[Cat | Dog | Tiger], [Dog("a"), Cat("b"), Tiger("c", 1)]),
         (Owner, Owner(Dog("a"))),
         (Link, Link(str(ID))),
+        (Colour, Colour.red),
+        (str, Colour.red),
+        (list[int], [Rank.first]),
+        (dict[Colour, Any], {Colour.red: 1}),
+        (dict[str, int], {Colour.red: 1}),
+        (dict, Counter("ab")),
+        (dict[str, list[int]], defaultdict(list, a=[1])),
+        (tuple, Link("a")),
+        (Any, OrderedDict(a=mark_safe("b"))),
         (Scan, Scan("a.pdf")),
         (Annotated[bytes, Field(max_length=3)], b"\xff\x00\x01"),
     ],
@@ -168,6 +183,32 @@ async def test_a_value_arrives_equal_as_an_argument_a_result_and_an_output(annot
         await (await take.submit(client, value)).result()
         await (await Workflow(take.step(give.step().output)).submit(client)).result()
     assert arrived == [value] * 3
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "says"),
+    [
+        (Any, Colour.red, ": this Colour"),
+        (Any, Rank.first, ": this Rank"),
+        (Any, Access.read | Access.write, ": this Access"),
+        (Any, Link("a"), ": this Link"),
+        (Any, Counter("ab"), ": this Counter"),
+        (Any, defaultdict(list), ": this defaultdict"),
+        (Any, {Colour.red: 1}, ": the keys of this dict"),
+        (Any, {Colour.red}, r"\[0\]: this Colour"),
+        (list, [1, Rank.first], r"\[1\]: this Rank"),
+        (dict[int, Any] | None, {7: [Link("a")]}, r"\[0\]\[0\]: this Link"),
+    ],
+    ids=lambda parameter: str(parameter)[:30],
+)
+async def test_a_value_that_is_read_otherwise_than_its_base_needs_an_annotation(
+    annotation, value, says
+):
+    says += " would arrive as a built-in type; annotate"
+    with pytest.raises(InvalidRequest, match=f"value{says}"):
+        taking(annotation).envelope(value)
+    with pytest.raises(TypeError, match=f"result{says}"):
+        await result_of(giving(value, annotation))
 
 
 @pytest.mark.parametrize("annotation", [Quote, Quote | None, Quote | Cat])
