@@ -101,7 +101,9 @@ def computed_names() -> facts.Interface:
     """Return the digests that the scenarios do not bring into the log."""
     how = SimpleNamespace(name="host", queue="q")
     command = SimpleNamespace(user="root", command="/bin/backup.sh", stdin="")
-    route = TaskRoute("default", [sample_app.ship, sample_app.mail])
+    # The code also covers the fields of a parameter's class, which releases up to 0.24 left out.
+    ship = timeball.client.task(name=sample_app.ship.name)(lambda order: None)
+    route = TaskRoute("default", [ship, sample_app.mail])
     return {
         "crontab": [
             crontab_jobs._name(how, command),

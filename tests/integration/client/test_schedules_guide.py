@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from support.api_keys import APP, DEVELOPER
+from support.api_keys import ADMIN, APP
 from support.building import ROOT
 
 PAGES = ("docs/guides/schedules.md", "docs/guides/deploy-schedules.md")
@@ -22,7 +22,7 @@ def test_commands_of_the_schedules_guide_run(shared_cluster, tmp_path):
     (tmp_path / "schedules.toml").write_text(schedule_file)
     variables = {
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
-        **DEVELOPER.variables(shared_cluster.urls),
+        **ADMIN.variables(shared_cluster.urls),
     }
     done = subprocess.run(
         ["bash", "-euo", "pipefail", "-c", "".join(blocks("sh"))],
