@@ -92,8 +92,6 @@ class BulkPreview(BulkCounts, frozen=True, kw_only=True):
     """What a bulk action would do now, given enough room. With a `cursor`, only a part of it."""
 
     cursor: str | None = None
-    warnings: tuple[str, ...] = ()
-    """Set if the filter selects more than it seems to."""
 
 
 class BulkAction(BulkCounts, frozen=True, kw_only=True):
@@ -115,8 +113,6 @@ class BulkAction(BulkCounts, frozen=True, kw_only=True):
     finished_at: str | None
     expected: int | None
     force: bool = False
-    warnings: tuple[str, ...] = ()
-    """As in `BulkPreview`, only in the response to the start."""
 
 
 class BulkActionList(Answer, frozen=True, kw_only=True):

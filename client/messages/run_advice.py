@@ -10,6 +10,7 @@ _FOR_ONE_RUN = {
     "purge": "use `timeball dead purge {}` or `Client.purge`",
     "erase": "use `timeball job erase {0}` or `Client.erase_jobs({0!r})`",
 }
+_VERBS = {"run_now": "hurry", "skip": "act on", "unskip": "act on"}
 _WITHOUT_OWN_FORM = "there are `timeball execution cancel {}`, `execution pause` and `job run-now`"
 
 
@@ -17,27 +18,10 @@ def refusal_for_run(action: str, run_id: str) -> str:
     """Return the error of an action that does not go beyond the id that it was given."""
     # The id of a run is its job's id, a hyphen and a suffix.
     job_id = run_id.partition("-")[0]
-    verb = "hurry" if action == "run_now" else action
+    verb = _VERBS.get(action, action)
     return (
         f"{run_id} is one run of a recurring job, and this would {verb} all of them."
         f" {_advice(action, run_id)}. For all runs, pass the job's id, {job_id}"
-    )
-
-
-def warning_for_run(action: str, run_id: str, schedule_name: str | None) -> str:
-    """Return the warning of an action that applies to the run's whole schedule."""
-    schedule = schedule_name or run_id.partition("-")[0]
-    return (
-        f"{run_id} is one run, but this {action} applies to its whole schedule, {schedule}."
-        f" {_advice(action, run_id)}"
-    )
-
-
-def warning_for_rerun(run_id: str) -> str:
-    """Return the warning of a rerun whose schedule was edited after the run."""
-    return (
-        f"this rerun takes the schedule's present arguments, and not those of run {run_id}. To"
-        f" repeat a dead letter with its own arguments, {_FOR_ONE_RUN['retry'].format(run_id)}"
     )
 
 

@@ -5,7 +5,7 @@ import os
 import pytest
 from hypothesis import given, settings
 
-from support.schedule_life.stories import stories, tell, timer_story
+from support.schedule_life.stories import edit_story, stories, tell, timer_story
 
 pytestmark = pytest.mark.slow
 
@@ -40,9 +40,12 @@ def test_known_life_of_a_schedule_follows_the_model(kind, name):
 
 
 TIMER, DELETE, SLOW = ("timer", 30, 1, "put"), ("delete", "put"), ("attempt", "slow")
+LATE_TIMER = ("timer", 86_400, 2, "put")
 TIMERS = {
     "snoozed and deleted": [TIMER, ("timer", 150, 2, "put"), DELETE],
     "put again during its run": [TIMER, SLOW, TIMER, ("claim",), SLOW],
+    "in place of an interval whose run is due": [("wait", 9, False), LATE_TIMER, ("claim",)],
+    "put again while its run awaits a retry": [TIMER, ("attempt", "retry"), TIMER, ("claim",)],
     "put by a run that a delete has cancelled": [TIMER, SLOW, DELETE, ("in_run", TIMER)],
 }
 
@@ -56,6 +59,12 @@ def test_known_life_of_a_timer_follows_the_model(name):
 def test_seeded_lives_of_timers_follow_the_model(first):
     for seed in range(first, first + 100):
         tell(timer_story(seed))
+
+
+@pytest.mark.parametrize("first", range(0, int(os.environ.get("STORIES", "100")), 100))
+def test_seeded_edits_follow_the_model(first):
+    for seed in range(first, first + 100):
+        tell(edit_story(seed))
 
 
 @settings(max_examples=int(os.environ.get("STORIES", "60")))

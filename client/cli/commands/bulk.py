@@ -76,8 +76,6 @@ def run_bulk(
     preview = cli.call(
         lambda client: client.preview_bulk(action, to_queue=to_queue, force=force, **filters)
     )
-    for warning in preview.warnings:
-        output.warn(warning)
     # The cause may be a task's name without its app's prefix, which matches nothing.
     if not preview.matched:
         warn_of_short_tasks(cli, [filters.get("task")])

@@ -6,10 +6,8 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple, cast
 
 import click
-import msgspec
 from msgspec.structs import replace
 
-from timeball.client.cli import output
 from timeball.client.cli.options import (
     duration_option,
     flag,
@@ -38,14 +36,14 @@ from timeball.client.messages import (
     Union,
     WindowExcluded,
 )
-from timeball.client.messages.schedules import DAY_MS, time_zone_of
+from timeball.client.messages.schedules import DAY_MS, INTERVAL_OPTIONS, time_zone_of
 
 _OPTIONS = (
     repeatable("--at", "Run at this time (ISO 8601 with a UTC offset, or epoch ms).", TIMESTAMP),
     duration_option("--after", "Run once after this delay, such as 500ms, 5s, 1h30m, 1w or PT5M."),
     repeatable("--every", "Run repeatedly at this interval.", DURATION),
     option("--months", "Run at an interval of this many months.", click.IntRange(1, 1_200)),
-    flag("--calendar", "Count --every in days of --time-zone, also if exclusions use that zone."),
+    flag("--calendar", "Count --every in calendar days. --time-zone implies it for whole days."),
     flag("--after-end", "Count --every from the end of the previous run."),
     flag("--immediately", "With --every or --months: also run once when the job is created."),
     option(
@@ -108,6 +106,7 @@ _OPTIONS = (
     ),
 )
 _FLAGS = flags_of(_OPTIONS)
+_EXCLUSIONS = {"exclude_dates", "exclude_windows"}
 
 
 def _schedule(given: dict[str, Any]) -> Schedule | None:
@@ -179,12 +178,9 @@ def _set_interval_zone(
     """Turn --calendar and --time-zone into the `time_zone` of an interval's `options`."""
     if options.pop("calendar", False) or "months" in options:
         options["time_zone"] = zone or (None if "months" in options else "UTC")
-    # With exclusions, the zone may be meant only for them, so the interval then needs --calendar.
-    elif zone and not {"exclude_dates", "exclude_windows"} & {*given}:
-        if is_days or options:
-            options["time_zone"] = zone
-    elif zone and is_days:
-        output.warn("--time-zone applies only to the exclusions: for --every too, add --calendar")
+    # With any other interval, the zone is for the exclusions. Without those, the node refuses it.
+    elif zone and (is_days or (options and not given.keys() & _EXCLUSIONS)):
+        options["time_zone"] = zone
 
 
 def _with_exclusions(common: dict[str, Any], zone: str | None) -> dict[str, Any]:
@@ -218,40 +214,78 @@ schedule_options = option_group("schedule", _OPTIONS, _schedule)
 
 
 class ScheduleEdit(NamedTuple):
-    """The schedule options of an update. With times of their own, they make a `whole` schedule."""
+    """The schedule options of an update. `named` is their schedule, if they have times."""
 
     given: dict[str, Any]
-    whole: Schedule | None
+    named: Schedule | None
+
+    @property
+    def whole(self) -> Schedule | None:
+        """The schedule, if it does not depend on the one that the job has."""
+        is_whole = "schedule_json" in self.given or isinstance(self.named, At | After)
+        return self.named if is_whole else None
 
     def applied_to(self, old: Schedule | None) -> Schedule:
         """Return a job's schedule with these options. Exclusions are added to those that it has."""
         if not isinstance(old, Timetable):
             raise click.UsageError(f"{_names(self.given, 'and')} can only change a recurring job")
-        given = dict(self.given)
-        zone = given.pop("time_zone", None) or time_zone_of(old)
-        zone = zone or next((one.time_zone for one in old.exclude), "UTC")
+        old_zone = time_zone_of(old) or next((one.time_zone for one in old.exclude), None) or "UTC"
+        zone = self.given.get("time_zone", old_zone)
         exclude = list(old.exclude)
-        for new in _with_exclusions(given, zone).pop("exclude", ()):
+        times: Timetable = old
+        # Beside an exclusion and no times, --time-zone is the zone of that exclusion.
+        if self.named is not None or not self.given.keys() & _EXCLUSIONS:
+            times = self._times(old, zone)
+            exclude = [
+                replace(x, time_zone=zone) if x.time_zone == old_zone else x for x in exclude
+            ]
+        for new in _with_exclusions(dict(self.given), zone).get("exclude", ()):
             _add_exclusion(exclude, new, zone)
-        if "start" in given and isinstance(old, Every):
-            # The stored anchor would take precedence over the new start.
-            given["anchor"] = None
-        # With `buffer_all`, `catch_up` defaults to "all", but a stored schedule always states it.
-        starts_buffering = given.get("overlap") == "buffer_all" and old.overlap != "buffer_all"
-        if starts_buffering and old.catch_up == "one":
-            given.setdefault("catch_up", "all")
-        return replace(old, exclude=exclude, **given)
+        return replace(times, **self._options(old, times) | {"exclude": exclude})
 
-    def omitted(self, reset: dict[str, Any]) -> list[str]:
-        """Describe the options that an update has `reset` although the command does not say so."""
-        gone = msgspec.convert(reset.get("exclude", []), list[DatesExcluded | WindowExcluded])
-        options = [
-            f"{_FLAGS[name]} {format_duration(value) if name.endswith('_ms') else value}"
-            for name, value in reset.items()
-            if name in _FLAGS and name not in self.given
-        ]
-        exclusions = [f"the exclusion {_describe_exclusion(one)}" for one in gone]
-        return [one.removesuffix(" True") for one in options] + exclusions
+    def _times(self, old: Timetable, zone: str) -> Timetable:
+        """Return the named rules, or else the old ones, with what of `old` still applies."""
+        new = old if self.named is None else cast("Timetable", self.named)
+        if new is old and "time_zone" not in self.given:
+            return old
+        if isinstance(new, Cron):
+            return replace(new, time_zone=zone)
+        if isinstance(new, Union):
+            rules = [
+                replace(rule, time_zone=zone) if isinstance(rule, CronRule) else rule
+                for rule in new.schedules
+            ]
+            return replace(new, schedules=rules)
+        fields = {name: getattr(new, name, None) for name in INTERVAL_OPTIONS}
+        is_calendar = bool(fields["months"] or fields["time_zone"])
+        fields["immediately"] = fields["immediately"] or getattr(old, "immediately", False)
+        if not is_calendar:
+            fields["after_end"] = fields["after_end"] or getattr(old, "after_end", False)
+        is_days = not new.interval_ms % DAY_MS and not fields["after_end"]
+        if is_calendar or (is_days and (new is old or time_zone_of(old))):
+            fields["time_zone"] = zone
+        elif new is old and not old.exclude:
+            raise click.UsageError("--time-zone has no effect on an interval of elapsed time")
+        # The cluster keeps an interval's anchor, except for a calendar's that is in the future.
+        anchor = new.anchor
+        if anchor is None and fields["time_zone"] and time_zone_of(old):
+            anchor = getattr(old, "anchor", None)
+        return Every(interval_ms=new.interval_ms, anchor=anchor, **fields)
+
+    def _options(self, old: Timetable, times: Timetable) -> dict[str, Any]:
+        """Return the options of a recurring schedule: the given ones, and else the old ones."""
+        options = {name: getattr(old, name) for name in Recurring.__struct_fields__}
+        if getattr(times, "after_end", False):  # such runs never overlap, and miss no time
+            options = {
+                k: v for k, v in options.items() if not k.startswith(("catch_up", "overlap"))
+            }
+        # With `buffer_all`, `catch_up` defaults to "all", but a stored schedule always states it.
+        starts_buffering = self.given.get("overlap") == "buffer_all" and old.overlap != "buffer_all"
+        if starts_buffering and old.catch_up == "one":
+            options["catch_up"] = "all"
+        if "start" in self.given and "anchor" not in self.given and isinstance(times, Every):
+            options["anchor"] = None  # the stored one would take precedence over the new start
+        return options | {k: v for k, v in self.given.items() if k in Recurring.__struct_fields__}
 
 
 def _add_exclusion(
@@ -270,12 +304,9 @@ def _add_exclusion(
 
 
 def _edit(given: dict[str, Any]) -> ScheduleEdit:
-    exclusions = {"exclude_dates", "exclude_windows"} & given.keys()
-    partial = {*Recurring.__struct_fields__, *exclusions}
-    if exclusions:
-        partial.add("time_zone")  # it is then the zone of the exclusions, not of a new schedule
-    # `_schedule` takes options out of its argument, and `omitted` still needs all of them.
-    return ScheduleEdit(given, None if partial.issuperset(given) else _schedule(dict(given)))
+    has_times = not {*Recurring.__struct_fields__, *_EXCLUSIONS, "time_zone"}.issuperset(given)
+    # `_schedule` takes options out of its argument.
+    return ScheduleEdit(given, _schedule(dict(given)) if has_times else None)
 
 
 schedule_edit_options = option_group("edit", _OPTIONS, _edit)

@@ -19,7 +19,6 @@ from timeball.client.errors import (
     Unavailable,
 )
 from timeball.client.messages.jobs import RESULT_TAG
-from timeball.client.messages.run_advice import warning_for_rerun
 from timeball.client.messages.schedule_list import OWNER_TAG
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
@@ -28,6 +27,7 @@ from timeball.cluster.api.calls.spec import LIMIT_REACHED, REQUEST_ID_HEADER, En
 from timeball.cluster.api.encoding.handler_results import HandlerResult, parse_request_id
 from timeball.cluster.api.encoding.masking import after_edit, fields_of
 from timeball.cluster.api.encoding.payloads import decode_value, pack_value
+from timeball.cluster.api.endpoints.executions import require_execution
 from timeball.cluster.api.endpoints.jobs import PendingCreate
 from timeball.cluster.api.errors.problems import RETRY_MS
 from timeball.cluster.api.errors.rejections import (
@@ -56,12 +56,14 @@ from timeball.cluster.services.node import all_results
 from timeball.cluster.state.apply.overlap import BUFFER_FULL, OVERLAP
 from timeball.cluster.state.model.records import (
     Execution,
-    ExecutionState,
     Job,
     JobState,
-    payload_of,
+    Runs,
+    definition_of,
+    options_of,
 )
-from timeball.cluster.state.schema import operations
+from timeball.cluster.state.model.timetables import was_skipped
+from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.results import (
     Backfilled,
@@ -70,7 +72,7 @@ from timeball.cluster.state.schema.results import (
     Triggered,
     TriggerStatus,
 )
-from timeball.cluster.wire.ids import api_names, decode_execution_id, encode_execution_id
+from timeball.cluster.wire.ids import api_names, encode_execution_id
 from timeball.cluster.wire.timestamps import parse_timestamp, render_timestamp
 
 endpoints = Endpoints("timetables")
@@ -80,10 +82,6 @@ MAX_BACKFILL = 1_000
 BACKFILL_TRIES = 5
 """How often a backfill is computed before giving up on a job that keeps being changed."""
 
-_STAY_SKIPPED = (
-    "were skipped and will not run, because each already has a skipped execution."
-    " Find them with `timeball job explain`, and enqueue their work as one-time jobs"
-)
 _MAY_HAVE_RUN = (
     "may have run before, and their executions are no longer in the history."
     " Cancel the new executions if those times must not run twice"
@@ -177,9 +175,9 @@ def _trigger_error(status: TriggerStatus, call: ApiCall, job: Job | None) -> Exc
     none. They are due at once, run one at a time unless `overlap` is `allow`, and do not count
     toward `max_runs`. What happens to each time depends on its past:
 
-    - It has an execution in memory or in the leader's archive: it is listed as `existing`, with a
-      warning if that execution was skipped and never ran.
-    - It was skipped, coalesced or missed, and has no execution: it runs.
+    - It was skipped, coalesced or missed: it runs. A read then returns the new execution, and a
+      search lists a skipped one of the same id too.
+    - It has another execution in memory or in the leader's archive: it is listed as `existing`.
     - It ran on schedule, and its execution has been deleted: it is listed as `existing` if the
       job's latest 100 records show that it ran. If they cannot tell, as after an edit of the
       schedule, it runs, with a warning.
@@ -248,7 +246,7 @@ async def _backfill(
 
 
 async def _look_up(call: ApiCall, job: Job, nominals: list[int]) -> tuple[set[int], str]:
-    """Return the times that have had an execution, and lines of warnings.
+    """Return the times that have had an execution that was not skipped, and a warning or "".
 
     An execution may end and leave memory during the read of the archive, or before the backfill is
     applied. The state would then create it again, so those in memory count too.
@@ -258,19 +256,16 @@ async def _look_up(call: ApiCall, job: Job, nominals: list[int]) -> tuple[set[in
     found |= {one.execution.nominal_ms: one.execution async for _, one in pairs if one is not None}
     found |= _in_memory(call, job, nominals)
     ran, possible = past_runs(job, [one for one in nominals if one not in found])
-    skipped = [
-        nominal_ms
-        for nominal_ms, one in found.items()
-        # One that has a token was leased before it was skipped, so it may have run.
-        if one.state is ExecutionState.SKIPPED and not one.token
-    ]
-    warnings = [
-        f"{len(times):,} of the times from {render_timestamp(min(times))} to"
-        f" {render_timestamp(max(times))} {problem}"
-        for times, problem in ((skipped, _STAY_SKIPPED), (possible, _MAY_HAVE_RUN))
-        if times
-    ]
-    return found.keys() | ran, "\n".join(warnings)
+    skipped = {nominal_ms for nominal_ms, one in found.items() if was_skipped(one)}
+    if skipped:
+        call.services.require_level(feature_levels.BACKFILLED_SKIPS, "a backfill of skipped runs")
+    warning = ""
+    if possible:
+        warning = (
+            f"{len(possible):,} of the times from {render_timestamp(min(possible))} to"
+            f" {render_timestamp(max(possible))} {_MAY_HAVE_RUN}"
+        )
+    return (found.keys() - skipped) | ran, warning
 
 
 def _in_memory(call: ApiCall, job: Job, nominals: list[int]) -> dict[int, Execution]:
@@ -317,8 +312,8 @@ def _execution_ids(job_id: int, nominals: Sequence[int]) -> list[str]:
     summary="Submit a copy of a finished or recurring job, optionally with other arguments",
     description="""
     The copy runs once, now. It has the job's queue, options and headers, but no idempotency key,
-    debounce or `expires_at`. That of a schedule's run has the schedule's present arguments, and
-    `warnings` says so if the run had others.
+    debounce or `expires_at`. With the id of a schedule's run, it has the arguments, tags and
+    options that this run had, and with the schedule's id the present ones.
 
     `args` and `remove` edit the `args` of a task's call, or else the keys of the payload. Bytes and
     timestamps that an edit repeats as JSON keep their types, and a type hint stays while its value
@@ -346,9 +341,9 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
     # The copy may reuse the original's references to the object store. An erase raises the barrier
     # before it deletes such values, so it is read before the job is.
     barrier = services.state.erasures.barrier
-    job = await _find_original(call)
+    present = await _find_original(call)
+    job = await _as_of_run(call, present)
     call.require_limits_of(job)
-    of_run = await _warnings_of_run(call, job) if body.payload is msgspec.UNSET else []
     await services.time_slice.wait_for_time()
     payload = edited_payload(job, job.payload, body)
     await services.time_slice.wait_for_time()
@@ -363,27 +358,42 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
         copy = replace(copy, limits=limits, batch=copy.batch and replace(copy.batch, key=key))
         payload, tags = after_edit(outline_of(marked_call(call, job)), payload, fields_of(copy))
         copy = replace(copy, payload=payload, tags=tags)
+    if job.payload != present.payload:
+        # The copy has the schedule's present keys, and its arguments may be sensitive only by now.
+        marked = outline_of(marked_call(call, present))
+        payload, tags = after_edit(marked, payload, fields_of(copy))
+        copy = replace(copy, payload=payload, tags=tags)
     parser = JobParser(call, request_id, checksummed=True)
     parser.is_copy = not is_edited
     parsed = parser.build(copy, "", app=job.options.app)
     pending = PendingCreate(
-        call, request_id, parsed=parsed, checksum=parser.checksum, warnings=[*warnings, *of_run]
+        call, request_id, parsed=parsed, checksum=parser.checksum, warnings=warnings
     )
     await all_results([pending.future])
     return pending.finish()
 
 
-async def _warnings_of_run(call: ApiCall, job: Job) -> list[str]:
-    """Warn if the path names a run of a schedule whose arguments have changed since."""
+async def _as_of_run(call: ApiCall, job: Job) -> Job:
+    """Return a schedule's job as it was for the run in the path, or else the job itself."""
     given = call.request.parameters["job_id"]
     # Only the id of an execution has a "-", and a job at version 1 was never edited.
     if job.recurrence is None or job.version == 1 or "-" not in given:
-        return []
-    with suppress(Unavailable):  # without the archive, the arguments may differ
-        run = await find_execution(call, *decode_execution_id(given))
-        if run is not None and payload_of(run) == job.payload:
-            return []
-    return [warning_for_rerun(given)]
+        return job
+    run = await require_execution(call, given)
+    definition = definition_of(run)
+    return Job(
+        id=job.id,
+        queue=job.queue,  # the workers have followed the schedule, if it has moved
+        payload=definition.payload,
+        created_ms=job.created_ms,
+        retry=definition.retry,
+        priority=definition.priority,
+        partition_key=job.partition_key,
+        timeout_ms=definition.timeout_ms,
+        idempotency_key=job.idempotency_key,
+        executions=Runs(),
+        options=options_of(run),
+    )
 
 
 def copy_of(call: ApiCall, job: Job, options: Options, payload: Any) -> messages.NewJob:

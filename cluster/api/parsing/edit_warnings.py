@@ -1,6 +1,6 @@
 """Says where an edit of a schedule has another effect than its definition suggests.
 
-An edit keeps the schedule's record, so an old pause, count of runs, immediate run or skip may keep
+An edit keeps the schedule's record, so an old count of runs, immediate run or skip may keep
 the new definition from running as written. Every put and update gets its warnings here.
 """
 
@@ -21,7 +21,7 @@ from timeball.cluster.state.model.records import Job, Recurrence
 from timeball.cluster.state.model.schedule_migration import runs_of
 from timeball.cluster.state.model.schedule_records import has_ended
 from timeball.cluster.state.model.timetables import is_planned
-from timeball.cluster.state.schema.definitions import At, Timetable, zone_of
+from timeball.cluster.state.schema.definitions import Timetable, zone_of
 from timeball.cluster.wire.timestamps import render_timestamp
 
 _SKIPS_SHOWN: Final = 3
@@ -36,29 +36,11 @@ def edit_warnings(job: Job | None, new: Timetable | None, now_ms: int) -> list[s
     if new == record.timetable and not record.ended:
         return []
     obstacles = (
-        _outlived_pause(job, record, now_ms),
         _used_runs(job, record, new, now_ms) or _spent_immediate_run(job, record, new, now_ms),
         _moved_skips(record, new, now_ms),
     )
     name = repr(record.name) if record.name else f"job {job.id}"
-    warnings = [f"schedule: {name} {text}" for text in obstacles if text]
-    return _zone_warnings(record.timetable, new) + warnings
-
-
-def _outlived_pause(job: Job, record: Recurrence, now_ms: int) -> str:
-    """Only its pause has kept the schedule from ending, so the caller may take it for a new one."""
-    former = record.timetable
-    is_over = 0 < former.until_ms < now_ms or all(
-        isinstance(rule, At) and rule.times_ms[-1] < now_ms for rule in former.rules
-    )
-    if not (record.paused_ms and is_over):
-        return ""
-    reason = f" ({messages.clip(record.pause_reason, 80)!r})" if record.pause_reason else ""
-    end = render_timestamp(record.resume_ms) if record.resume_ms else "you resume it"
-    return (
-        f"has been paused since {render_timestamp(record.paused_ms)}{reason}, so it has not ended, "
-        f"and nothing runs until {end}. {_new_round(job)}"
-    )
+    return [f"schedule: {name} {text}" for text in obstacles if text]
 
 
 def _used_runs(job: Job, record: Recurrence, new: Timetable, now_ms: int) -> str:
@@ -139,8 +121,10 @@ def _day(timetable: Timetable, time_ms: int) -> int:
     return (time_ms + offset_s * 1_000) // DAY_MS
 
 
-def _zone_warnings(former: Timetable, new: Timetable) -> list[str]:
-    """Warn if a schedule falls back to UTC, as it does if the time zone is left out."""
+def zone_warnings(former: Timetable | None, new: Timetable | None) -> list[str]:
+    """Warn if a put, which states the whole definition, lets a schedule fall back to UTC."""
+    if former is None or new is None:
+        return []
     zones = _zones(former)
     if not zones or "UTC" in zones or _zones(new) != {"UTC"}:
         return []

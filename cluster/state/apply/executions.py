@@ -340,13 +340,23 @@ def _may_free_other_round(store: Store, job: Job, ended: Execution | None) -> bo
 
 def touch_shared_line(store: Store, rounds: list[Job]) -> None:
     """Mark the first in each line of these rounds as touched, after a run may have left it."""
+    level = store.level
     has_touched_series = False
     for job in rounds:
-        if has_touched_series and is_in_series(job):
+        is_series = is_in_series(job, level)
+        if has_touched_series and is_series:
             continue  # a name may have thousands of due timers, and they have the same line
-        first = first_in_line(job, store.level)
+        assert job.recurrence is not None
+        runs = job.recurrence.live
+        if level >= feature_levels.PUNCTUAL_TIMERS and not is_series and len(runs) == 1:
+            (only,) = runs.values()
+            if only.token:
+                # Thousands may await a message, and a search of each one's line would be quadratic.
+                store.touched.append(only)
+                continue
+        first = first_in_line(job, level)
         _give_turn(store, first, None)
-        if first is not None and is_in_series(job):
+        if first is not None and is_series:
             has_touched_series = True
 
 
@@ -450,6 +460,7 @@ def withdraw(store: Store, execution: Execution) -> None:
     recurrence.made -= 1
     recurrence.fired -= 1
     recurrence.live.remove(execution)
+    recurrence.forget_definition(execution.nominal_ms)
     executions.remove(execution)
     store.touched.append(execution)
     store.events.moved(execution, TransitionEvent.WITHDRAW, "")

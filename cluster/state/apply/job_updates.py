@@ -1,7 +1,8 @@
 """Changing a job's definition: update by id, and put by name.
 
 An execution that has started or ended keeps its definition. Later executions use the new one.
-If the schedule changes, the occurrence that is not yet due is withdrawn and planned again.
+If the times change, the due executions keep it too, and the one that is not yet due is withdrawn
+and planned again.
 """
 
 # Compiled with mypyc.
@@ -19,7 +20,7 @@ from timeball.cluster.state.apply.durable.tables import begin_turn, start_deadli
 from timeball.cluster.state.apply.executions import skip_as_expired, touch_shared_line
 from timeball.cluster.state.apply.jobs import create, shared_policy
 from timeball.cluster.state.apply.overlap import skip_expired_of
-from timeball.cluster.state.apply.timetables import find_timetable, reset_to_present
+from timeball.cluster.state.apply.timetables import end_paused, find_timetable, reset_to_present
 from timeball.cluster.state.indexes.ended_schedules import is_repeat
 from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.events import EventKind
@@ -34,7 +35,7 @@ from timeball.cluster.state.model.records import (
     Runs,
 )
 from timeball.cluster.state.model.schedule_migration import immediate_ms_of
-from timeball.cluster.state.model.schedule_records import go_on_from, takes_up
+from timeball.cluster.state.model.schedule_records import ends_at_put, go_on_from, takes_up
 from timeball.cluster.state.model.sizes import definition_bytes
 from timeball.cluster.state.model.task_schedules import (
     after_edit,
@@ -92,6 +93,9 @@ def put_job(store: Store, operation: PutJob) -> Changed:
         return Changed(ChangeStatus.OTHER_VERSION)
     if operation.only_new:
         return Changed(ChangeStatus.OTHER_VERSION, job.id, job.version)
+    if ends_at_put(job, new, store.log_time_ms, store.level):
+        end_paused(store, job)
+        return _put_without_job(store, operation)
     return _replace(store, job, in_place_of(job, new))
 
 
@@ -316,6 +320,8 @@ def _change_recurring(
             _define(store, job, replace(definition, version=job.version), options)
             store.recharge_job(job)
             return ChangeStatus.UNCHANGED
+    if replanned:
+        run_definitions.before_new_times(store, job, recurrence, timetable)
     if redefined:
         run_definitions.before_edit(store, job, recurrence, definition.payload)
     _define(store, job, definition, options)

@@ -1,7 +1,8 @@
-"""Lets the runs of a schedule keep the definition that they ran with, when their job changes.
+"""Lets the runs of a schedule keep their own definition, when their job changes.
 
-A run reads its job's definition until then, so a schedule that is never edited stores none. The
-runs between two edits share one `Definition`, in `Recurrence.begun`.
+A run that has begun keeps it in any edit, and a due one in an edit of the times. A run reads its
+job's definition until then, so a schedule that is never edited stores none. The runs between two
+edits share one `Definition`, in `Recurrence.begun`.
 """
 
 # Compiled with mypyc.
@@ -11,9 +12,10 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from timeball.cluster.state.model.records import ExecutionState, Job, Recurrence
+from timeball.cluster.state.model.timetables import is_planned
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.state.schema.definitions import Definition
+from timeball.cluster.state.schema.definitions import Definition, Every, Interval, Timetable
 from timeball.cluster.state.store import Store
 
 
@@ -38,6 +40,38 @@ def before_edit(store: Store, job: Job, recurrence: Recurrence, payload: bytes) 
         elif run.nominal_ms not in recurrence.begun:
             # Retention charges it for the job's current payload.
             store.finished_bytes += len(payload) - len(job.payload)
+
+
+def before_new_times(store: Store, job: Job, recurrence: Recurrence, new: Timetable) -> None:
+    """Let the due runs keep their definition, if a new timetable may not have their times.
+
+    The arguments that come with it, or in any later edit, are meant for its times.
+    """
+    if store.level < feature_levels.DUE_DEFINITIONS:
+        return
+    before = present_definition(job, store.level)
+    for run in recurrence.live.values():
+        is_due = not is_planned(run, store.log_time_ms)
+        if is_due and not keeps_time(recurrence.timetable, new, run.nominal_ms):
+            recurrence.keep_definition(run.nominal_ms, before)
+
+
+def keeps_time(old: Timetable, new: Timetable, nominal_ms: int) -> bool:
+    """Return whether a new timetable certainly has a time of the old one."""
+    if (_rules_of(old), old.exclusions) != (_rules_of(new), new.exclusions):
+        return False
+    # A triggered or an immediate run may precede the start, so only a change of it counts.
+    return new.start_ms == old.start_ms or new.start_ms <= nominal_ms
+
+
+def _rules_of(timetable: Timetable) -> tuple[object, ...]:
+    """Return the rules without `immediately`, which an edit may give or leave out to no effect."""
+    rule = timetable.rules[0]
+    if not isinstance(rule, Interval):
+        return timetable.rules
+    if rule.time_zone or rule.after_end:
+        return rule.interval_ms, rule.anchor_ms, rule.months, rule.time_zone, rule.after_end
+    return (Every(rule.interval_ms, rule.anchor_ms),)
 
 
 def before_move(store: Store, job: Job, recurrence: Recurrence) -> None:

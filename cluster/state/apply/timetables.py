@@ -27,6 +27,7 @@ from timeball.cluster.state.apply.executions import (
     withdraw,
 )
 from timeball.cluster.state.apply.overlap import apply_overlap_rule, line_up
+from timeball.cluster.state.apply.retention import delete_finished
 from timeball.cluster.state.indexes.dedup import RememberedRequest
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.previous_success import recall_successes
@@ -43,7 +44,7 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES
 from timeball.cluster.state.model.task_schedules import FAILURE
-from timeball.cluster.state.model.timetables import is_planned, record_outcome
+from timeball.cluster.state.model.timetables import is_planned, record_outcome, was_skipped
 from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.operations import (
@@ -144,11 +145,15 @@ def _advance(store: Store, item: _Step) -> AdvanceResult:
         _skip_if_full(store, recurrence, came_due)
     store.touched.append(job)
     if item.ended:
-        store.end_timetable(job)
-        if store.level >= feature_levels.ENDED_SCHEDULES:
-            store.ended_schedules.remember(job, store.level, store.log_time_ms)
-        complete_if_idle(store, job)
+        _end(store, job)
     return _MOVED
+
+
+def _end(store: Store, job: Job) -> None:
+    store.end_timetable(job)
+    if store.level >= feature_levels.ENDED_SCHEDULES:
+        store.ended_schedules.remember(job, store.level, store.log_time_ms)
+    complete_if_idle(store, job)
 
 
 def _record_outcomes(store: Store, job: Job, recurrence: Recurrence, item: _Step) -> None:
@@ -228,8 +233,8 @@ def _create_occurrences(store: Store, job: Job, item: _Step) -> list[Execution]:
             # A job has one execution per nominal time, so the triggered run becomes the
             # timetable's.
             del recurrence.asked[nominal_ms]
-            was_skipped = present.state is ExecutionState.SKIPPED
-            if was_skipped and store.level >= feature_levels.OVERLAP_WITH_TRIGGERS:
+            is_skipped = present.state is ExecutionState.SKIPPED
+            if is_skipped and store.level >= feature_levels.OVERLAP_WITH_TRIGGERS:
                 recurrence.fired -= 1
                 count_outcomes(store, recurrence, OutcomeKind.SKIPPED, 1)
     return [execution for execution in made if execution.due_ms <= store.log_time_ms]
@@ -464,6 +469,16 @@ def _resume(store: Store, job: Job, recurrence: Recurrence) -> None:
     store.events.of_job(job, EventKind.JOB_RESUMED)
 
 
+def end_paused(store: Store, job: Job) -> None:
+    """End a paused timetable that has no time left. Its pause and its skips end with it."""
+    recurrence = job.recurrence
+    assert recurrence is not None
+    _resume(store, job, recurrence)
+    recurrence.skips = 0
+    recurrence.skipping_ms = 0
+    _end(store, job)
+
+
 def find_timetable(job: Job | None) -> Recurrence | ChangeStatus:
     """Return a job's timetable state, or the reason why it cannot be changed."""
     if job is None:
@@ -534,7 +549,7 @@ def trigger_job(store: Store, operation: TriggerJob) -> Triggered:
 
 
 def backfill_job(store: Store, operation: BackfillJob) -> Backfilled:
-    """Create the given past occurrences that do not exist."""
+    """Create the given past occurrences that do not exist, or were skipped."""
     job = store.job_to_change(operation.job)
     recurrence = None if job is None else job.recurrence
     if job is None:
@@ -557,6 +572,10 @@ def backfill_job(store: Store, operation: BackfillJob) -> Backfilled:
     if refusal is not None:
         return Backfilled(refusal)
     assert isinstance(job.executions, Runs)
+    if store.level >= feature_levels.BACKFILLED_SKIPS:
+        runs = [job.executions.get(nominal_ms) for nominal_ms in sorted(set(nominals))]
+        # A job has one execution for each time. The history of the schedule keeps the skip.
+        delete_finished(store, [run for run in runs if run is not None and was_skipped(run)])
     created: list[int] = []
     existing: list[int] = []
     for nominal_ms in nominals:

@@ -116,6 +116,14 @@ class EndedSchedules:
                 self.forget(name)
 
 
+def copy_of_ended(paused: Job) -> Job:
+    """Return what would be remembered of a paused job, if a put ended it."""
+    copy = _copy(paused, _digest(paused.payload, paused.options.task), True)
+    assert copy.recurrence is not None
+    copy.recurrence.skips = 0
+    return copy
+
+
 def _copy(job: Job, payload: bytes, with_record: bool) -> Job:
     assert job.recurrence is not None
     ended = Recurrence(job.recurrence.timetable, 0, 0, job.id)

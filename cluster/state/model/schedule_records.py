@@ -13,6 +13,7 @@ from timeball.cluster.state.model import schedule_migration as migration
 from timeball.cluster.state.model.records import NO_IMMEDIATE_RUN, Job, Recurrence
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import At, NewJob, Options
+from timeball.cluster.state.schema.feature_levels import ENDED_PAUSES
 
 _OWNER_TAG: Final = "managed-by:"
 
@@ -33,6 +34,23 @@ def has_ended(finished: Job, now_ms: int) -> bool:
         timetable.until_ms < now_ms
         or 0 < timetable.max_runs <= record.made
         or all(type(x) is At and x.times_ms[-1] <= timetable.until_ms for x in timetable.rules)
+    )
+
+
+def ends_at_put(job: Job, new: NewJob, now_ms: int, level: int) -> bool:
+    """Return whether a put finds a schedule that only its pause has kept from ending.
+
+    Such a job stays until then, so that a resume can still catch up on its times.
+    """
+    record = job.recurrence
+    if record is None or not record.paused_ms or level < ENDED_PAUSES:
+        return False
+    options = new.options or NO_OPTIONS
+    if options.put is None and owner_tag(options):
+        return False  # it comes from code or a file, and a deploy never undoes a pause
+    timetable = record.timetable
+    return 0 < timetable.until_ms < now_ms or all(
+        type(rule) is At and rule.times_ms[-1] < now_ms for rule in timetable.rules
     )
 
 

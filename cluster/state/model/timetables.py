@@ -7,8 +7,8 @@ others need that key. Unless the overlap rule is `allow`, only the first in line
 
 A line also has the leased runs of the other jobs of its name (see `indexes.rounds`), except of
 those that allow overlap. So a returning customer's bill waits while the ended schedule's last run
-is running, but not while it sleeps or waits for a retry. The timers of a name are one series, so
-they share their whole line.
+is running, but not while it sleeps or waits for a retry. The timers of a name that have not begun
+are one series. They share their whole line, so that they begin in the order of their times.
 
 The history is bounded, and has the nominal times that have no execution record. Consecutive times
 with the same outcome are merged into one entry. All-time totals are counted in `Recurrence`.
@@ -33,7 +33,7 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.model.schedule_migration import immediate_ms_of
 from timeball.cluster.state.schema.bounds import HISTORY_KEPT
-from timeball.cluster.state.schema.feature_levels import KEY_HOLDERS_FIRST, ROUNDS
+from timeball.cluster.state.schema.feature_levels import KEY_HOLDERS_FIRST, PUNCTUAL_TIMERS, ROUNDS
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 
 _SCHEDULED: Final = ExecutionState.SCHEDULED
@@ -58,10 +58,13 @@ def shares_line(recurrence: Recurrence, level: int) -> bool:
     return len(recurrence.rounds) > 1 and level >= ROUNDS
 
 
-def is_in_series(job: Job) -> bool:
+def is_in_series(job: Job, level: int) -> bool:
     """Return whether a job is a timer that shares its whole line. A delete ends the series."""
-    timetable = job.timetable
-    return timetable is not None and timetable.is_timer and not job.is_deleted
+    recurrence = job.recurrence
+    if recurrence is None or not recurrence.timetable.is_timer or job.is_deleted:
+        return False
+    # A run that has begun may wait for days, for a message or a retry.
+    return level < PUNCTUAL_TIMERS or not any(run.token for run in recurrence.live.values())
 
 
 def line_of(job: Job, level: int) -> Iterable[Execution]:
@@ -71,12 +74,12 @@ def line_of(job: Job, level: int) -> Iterable[Execution]:
     if not shares_line(recurrence, level):
         return recurrence.live.values()
     line: list[Execution] = []
-    has_series = is_in_series(job)
+    has_series = is_in_series(job, level)
     for other in recurrence.rounds:
         if other.recurrence is None or other.recurrence.allows_overlap:
             continue
         runs = other.recurrence.live.values()
-        if other is job or (has_series and is_in_series(other)):
+        if other is job or (has_series and is_in_series(other, level)):
             line += runs
         else:
             line += [run for run in runs if run.state is not _SCHEDULED]
@@ -88,6 +91,11 @@ def is_planned(execution: Execution, now_ms: int) -> bool:
     is_future = execution.state is _SCHEDULED and not execution.token and execution.due_ms > now_ms
     is_recurring = execution.job.recurrence is not None
     return is_future and is_recurring and origin_of(execution) is Origin.TIMETABLE
+
+
+def was_skipped(execution: Execution) -> bool:
+    """Return whether an occurrence has been skipped without ever having had a lease."""
+    return execution.state is _SKIPPED and not execution.token
 
 
 def time_zone_of(execution: Execution) -> str:

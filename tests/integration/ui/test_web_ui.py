@@ -192,7 +192,14 @@ async def test_run_of_an_edited_schedule_shows_what_it_ran_with(admin, client):
     await expect(admin.page.get_by_role("region", name="Arguments")).to_contain_text("basic")
     await expect(admin.page.get_by_role("main")).to_contain_text(re.compile("Priority2.*on-basic"))
     await admin.click("Rerun")
-    await expect(admin.page.get_by_role("dialog")).to_contain_text("present arguments")
+    await expect(admin.page.get_by_role("dialog").get_by_label("Arguments")).to_have_value(
+        re.compile("basic")
+    )
+    await admin.click("Submit job")
+    await admin.shows("Submitted a new job.")
+    (copy,) = (await client.claim(worker="w", queue="ui-plans", wait_ms=10_000)).executions
+    assert copy.payload == {"plan": "basic"}
+    await client.complete([messages.Success(copy.execution_id, copy.token)])
     await client.cancel(job.job_id)
 
 

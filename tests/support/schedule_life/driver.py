@@ -14,7 +14,6 @@ from timeball.client.tasks import schedule_lookups, schedules
 NAME = "default.ann"
 RETRY = Retry(max_attempts=100)
 OBSTACLES = {
-    "pause": "has been paused since",
     "runs": "count towards `max_runs`",
     "immediate run": "`immediately` starts no run",
     "skips": "keeps its skips",

@@ -36,6 +36,8 @@ class Run:
     keeps_place: bool = False
     """Whether it is a catch-up run, or a scheduled run that one waits behind."""
     is_triggered: bool = False
+    card: int | None = None
+    """Rule 1: its own argument, if the schedule has got other times while it was due."""
     began_with: tuple | None = None
     """The run's time, argument and previous success."""
     is_running: bool = False
@@ -107,7 +109,8 @@ class Record:
 
     @property
     def is_in_series(self):
-        return self.definition.plan == TIMER and not self.is_deleted
+        has_begun = any(run.began_with for run in self.line)
+        return self.definition.plan == TIMER and not (self.is_deleted or has_begun)
 
     def runs_before(self, other):
         """Rule 6: return those of its runs that a record's runs may have to wait for."""
@@ -120,6 +123,7 @@ class Record:
     def define(self, new, now):
         """Rule 1: only the definition changes. An interval keeps its anchor, unless it must."""
         start, was_monthly = new.start, self.definition.plan == "monthly"
+        old, old_anchor = self.definition, self.anchor
         is_now = start and new.immediately and abs(start - now) <= CLOCK_ERROR
         if was_monthly and self.anchor and self.anchor > now:
             self.anchor = None
@@ -135,6 +139,11 @@ class Record:
         if is_now or start != self.definition.start:
             self.start_was_now = bool(is_now)
         self.definition = new
+        has_other_times = (old.plan, old.at, old_anchor) != (new.plan, new.at, self.anchor)
+        for run in self.line:
+            is_before = start != old.start and start and run.time < start
+            if run.card is None and (has_other_times or is_before):
+                run.card = old.card
 
     def stop(self, runs):
         for run in runs:
@@ -165,8 +174,6 @@ def _obstacles(before, after, now):
     if old == new or (before.has_job and replace(old, card=new.card) == new):
         return set()
     found = set()
-    if before.is_paused and before.is_over(now):
-        found.add("pause")
     if after.is_used_up or (new.max_runs and after.runs and before.has_ended(now)):
         found.add("runs")
     elif new.immediately and not before.has_job:
@@ -206,13 +213,20 @@ class Model:
         runs = [run for record in self.rounds for run in record.line if run.is_running]
         return sorted(runs, key=lambda run: run.time)
 
-    def put(self, new, caller=None):
+    def put(self, new, caller=None, *, is_update=False):
         """Return whether it must be accepted. `caller` is the run that puts it."""
         record, now = self.record, self.now
         self.warnings = set()
         if caller and not caller.may_put:
             self.decided_by.append(6)
             return False
+        is_deploy = self.kind in ("declared", "file")
+        if record and record.is_paused and record.is_over(now) and not (is_update or is_deploy):
+            if new.until and new.until < now and (new != record.definition or self.kind == "plain"):
+                return False
+            self.decided_by.append(2)
+            record.is_paused, record.resumes_at, record.skips = False, None, 0
+            record.handled = now
         if record and record.has_ended(now):
             if new == record.definition and self.kind != "plain":
                 return True
@@ -360,7 +374,8 @@ class Model:
         for run in starting:
             record = waiting[run]
             previous = max((x for x in record.successes if x < run.time), default=None)
-            run.began_with = run.began_with or (run.time, record.definition.card, previous)
+            card = record.definition.card if run.card is None else run.card
+            run.began_with = run.began_with or (run.time, card, previous)
             run.is_running = True
         return [run.began_with for run in self.running if run in starting]
 

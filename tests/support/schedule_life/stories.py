@@ -84,6 +84,29 @@ def timer_story(seed):
     return pick(["task", "task", *KINDS]), first, [draw() for _ in range(pick(range(6, 25)))]
 
 
+def edit_story(seed):
+    """Return a story of edits while runs are due or begun. Each has an argument of its own."""
+    pick = Random(seed).choice
+
+    def draw(card):
+        times = pick([{"plan": pick([*STEPS, CRON])}, {"start": pick(STARTS)}, {"until": 6}])
+        steps = [
+            *[("put", times | {"card": card}, pick(WAYS))] * 3,
+            *[("timer", pick(DELAYS), card, pick(WAYS))] * 2,
+            *[("edit", "card", card, pick(WAYS))] * 2,
+            *[("wait", pick([1, 3, 9, 16, 35]), False)] * 4,
+            ("put", times, pick(WAYS)),
+            ("edit", "until", None, pick(WAYS)),
+            ("attempt", pick(["succeed", "slow", "retry"])),
+            ("claim",),
+            pick([("pause", None), ("resume",), ("trigger",), ("outage", 0), ("compact",)]),
+        ]
+        return pick(steps)
+
+    first = {"plan": "weekly", "immediately": pick([True, False]), "overlap": pick(OVERLAPS)}
+    return pick(KINDS), first, [draw(card) for card in range(1, pick(range(8, 20)))]
+
+
 class Difference(AssertionError):
     """The node has not done what the model does. `rules` have decided something until then."""
 
@@ -155,8 +178,9 @@ class Telling:
         await self._put(Definition(TIMER, overlap="buffer_one", card=card, at=at), way)
 
     async def _put(self, new, way):
-        is_accepted = await self.driver.put(new, self._possible(way))
-        if self.model.put(new, self._caller):
+        way = self._possible(way)
+        is_accepted = await self.driver.put(new, way)
+        if self.model.put(new, self._caller, is_update=way == "update"):
             self._compare("accepted", is_accepted, True)
             self._compare("warnings", self.driver.warnings, self.model.warnings)
         elif self._caller and not self._caller.may_put:
@@ -205,6 +229,7 @@ class Telling:
     async def claim(self):
         """A worker has a free slot, whatever is running."""
         runs = await self.driver.claim()
+        self._compare("early runs", [run for run in runs if run[0] > self.model.now], [])
         self._compare("runs", runs, self.model.claim([time for time, *_ in runs]))
         return runs
 

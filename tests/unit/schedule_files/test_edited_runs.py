@@ -8,12 +8,13 @@ from support.commands_on_files import timeball
 from timeball.client import Conflict, Cron, Every, Retry, messages
 
 URL = ("--url", "http://127.0.0.1:1")
+HOUR = timedelta(hours=1)
 MONTHLY = Every(months=1, immediately=True)
 
 
-def bill(client, plan):
+def bill(client, plan, **options):
     payload = {"task": "bill", "args": {"plan": plan}}
-    return client.put_job("ann", schedule=MONTHLY, payload=payload, retry=Retry(max_attempts=1))
+    return client.put_job("ann", schedule=MONTHLY, payload=payload, retry=Retry(1), **options)
 
 
 def fail(client):
@@ -22,32 +23,77 @@ def fail(client):
     return run.execution_id
 
 
-def next_plan(client):
-    (run,) = client.claim(worker="w").executions
-    return run.payload["args"]["plan"]
-
-
-def test_rerun_says_that_it_takes_the_present_arguments(cluster, caplog):
+@pytest.mark.parametrize("is_archived", [False, True])
+def test_rerun_of_a_run_has_its_arguments_and_that_of_the_schedule_the_present(
+    cluster, is_archived
+):
     client = cluster.client()
-    put = bill(client, "basic")
+    put = bill(client, "basic", tags=["on-basic"], priority=2)
     run_id = fail(client)
-    bill(client, "pro")
-    assert "basic" in timeball("execution", "get", run_id, *URL)
+    bill(client, "pro", tags=["on-pro"], priority=8)
+    if is_archived:
+        client.compact()
     timeball("job", "rerun", run_id, *URL)
-    (warning,) = [text for text in caplog.messages if "present arguments" in text]
-    assert f"timeball job retry {run_id}" in warning
-    assert next_plan(client) == "pro"
-    assert client.rerun(put.job_id).warnings == []
-    assert next_plan(client) == "pro"
-    timeball("job", "retry", run_id, *URL)
-    assert next_plan(client) == "basic"
+    (run,) = client.claim(worker="w").executions
+    copy = client.job(run.execution_id)
+    assert (copy.payload["args"], copy.tags, copy.priority) == ({"plan": "basic"}, ("on-basic",), 2)
+    edited = client.job(client.rerun(run_id, {"month": 4}).job_id)
+    assert edited.payload["args"] == {"plan": "basic", "month": 4}
+    copy = client.job(client.rerun(put.job_id).job_id)
+    assert (copy.payload["args"], copy.tags, copy.priority) == ({"plan": "pro"}, ("on-pro",), 8)
 
 
-def test_rerun_is_quiet_if_the_run_had_the_present_arguments(cluster):
+@pytest.mark.parametrize("marked_from", ["4111111111111111", "5500000000000004"])
+def test_rerun_of_a_run_shows_no_sensitive_value(cluster, marked_from):
     client = cluster.client()
-    bill(client, "trial")
-    bill(client, "basic")
-    assert client.rerun(fail(client)).warnings == []
+    cards = ["4111111111111111", "5500000000000004"]
+    for card in cards:
+        payload = {"task": "bill", "args": {"card": card}}
+        payload |= {"sensitive": ["card"]} if card >= marked_from else {}
+        options = {"tags": [f"card:{card}"], "concurrency_key": cards[0], "retry": Retry(1)}
+        client.put_job("ann", schedule=MONTHLY, payload=payload, **options)
+        if card == cards[0]:
+            run_id = fail(client)
+    copy_id = client.rerun(run_id).job_id
+    assert client.job(copy_id, show_sensitive=True).payload["args"] == {"card": cards[0]}
+    assert not any(card in repr(client.job(copy_id)) for card in cards)
+    if marked_from == cards[0]:
+        other_id = client.rerun(run_id, {"card": "340000000000009"}).job_id
+        assert not any(card in repr(client.job(other_id)) for card in cards)
+
+
+@pytest.mark.parametrize("is_archived", [False, True])
+def test_backfill_runs_the_times_that_were_skipped_once(cluster, is_archived):
+    client = cluster.client()
+    start = cluster.now
+    job_id = client.put_job("sync", schedule=Every(HOUR, overlap="skip")).job_id
+
+    def work():
+        times = []
+        while runs := client.claim(worker="w").executions:
+            client.complete([messages.Success(run.execution_id, run.token) for run in runs])
+            times += [(run.nominal_ms / 1000 - start.timestamp()) // 3600 for run in runs]
+        return times
+
+    cluster.advance(hours=3, minutes=1)
+    assert work() == [1]
+    for created in (2, 0):
+        if is_archived:
+            client.compact()
+        filled = client.backfill_job(job_id, start=start + HOUR / 2, until=cluster.now)
+        assert (len(filled.created), filled.warnings) == (created, [])
+        assert work() == [2, 3][:created]
+        cluster.advance(seconds=5)
+    assert [client.execution(run_id).state for run_id in filled.existing] == ["succeeded"] * 3
+
+
+def test_update_keeps_the_zone_and_the_overlap_that_it_does_not_state(cluster):
+    client = cluster.client()
+    job_id = client.put_job("x", schedule=Cron("0 3 * * *", "Asia/Tokyo", overlap="skip")).job_id
+    assert client.update_job(job_id, schedule=Cron("0 4 * * *")).warnings == []
+    assert client.job(job_id).schedule == Cron("0 4 * * *", "Asia/Tokyo", overlap="skip")
+    client.update_job(job_id, schedule=Cron("0 4 * * *", "UTC", overlap="allow"))
+    assert client.job(job_id).schedule == Cron("0 4 * * *")
 
 
 def test_export_names_what_the_file_leaves_out(cluster, schedule):

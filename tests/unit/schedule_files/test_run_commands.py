@@ -152,20 +152,21 @@ def test_old_id_cancels_a_moved_job_but_no_other_run_of_an_edited_schedule(clien
 
 
 @pytest.mark.parametrize("command", ["pause", "resume", "update --priority 1", "skip", "unskip"])
-def test_change_of_a_schedule_by_the_id_of_a_run_warns(client, hourly, command, caplog):
+def test_change_of_a_schedule_by_the_id_of_a_run_is_refused(client, hourly, command):
     given = run_of(client, hourly, "running")
-    run(f"job {command} {given}")
+    before = client.job(hourly.job_id)
+    refusal = run(f"job {command} {given}", 1)
+    assert client.job(hourly.job_id) == before
+    assert f"pass the job's id, {hourly.job_id}" in refusal
+    assert f"execution {given}" in follow(refusal)
     run(f"job {command} {hourly.job_id}")
     run(f"job pause {client.create().execution_id}")
-    [warning] = [text for text in caplog.messages if "whole schedule" in text]
-    assert "default.tasks.report" in warning
-    assert f"execution {given}" in follow(warning)
 
 
-def test_task_pauses_its_schedule_by_its_own_id(cluster, client):
+def test_task_pauses_its_schedule_by_the_id_of_its_job(cluster, client):
     @task(schedule=Every(HOUR, immediately=True))
     async def once():
-        await current_client().pause_job(current_execution().execution_id)
+        await current_client().pause_job(current_execution().job_id)
 
     with cluster.working(lambda api: Worker(api, tasks=[once])):
         cluster.advance(5 * SECOND)

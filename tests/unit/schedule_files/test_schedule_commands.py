@@ -3,7 +3,9 @@
 import pytest
 
 from support.commands_on_files import timeball
+from timeball import Cron
 
+KEPT = "--tz Asia/Tokyo --overlap skip --catch-up all --exclude-date 2040-12-24 --max-runs 9"
 OPTIONS = "--cron @daily --tz Asia/Tokyo --overlap skip --catch-up all"
 HEAD = 'owner = "ops"\n[schedules.a]\n'
 
@@ -31,12 +33,39 @@ def test_exclusion_alone_keeps_the_times_of_an_interval(cluster, jobs, times):
     assert jobs()["a"].next_fires == before
 
 
-def test_new_times_replace_the_schedule_and_name_what_they_reset(cluster, jobs):
-    run(f"job create --name a {OPTIONS}")
-    assert "Warning" not in run(f"job update --name a {OPTIONS} --exclude-date 2040-12-24")
-    shown = run("job update --name a --cron @hourly --tz Asia/Tokyo")
-    assert "reset --catch-up all, --overlap skip, the exclusion 2040-12-24" in shown
-    assert jobs()["a"].schedule.overlap == "allow"
+@pytest.mark.parametrize(
+    ("before", "edit", "after"),
+    [
+        (f"--cron @daily {KEPT}", "--cron @hourly", f"--cron @hourly {KEPT}"),
+        (f"--cron @daily {KEPT}", "--cron @hourly --cron @daily", None),
+        (f"--cron @daily {KEPT}", "--months 2", None),
+        (f"--every 7d --immediately {KEPT}", "--every 14d", f"--every 14d --immediately {KEPT}"),
+        (f"--cron @daily {KEPT}", "--tz Asia/Seoul", f"--cron @daily {KEPT} --tz Asia/Seoul"),
+        (f"--every 7d {KEPT}", "--tz Asia/Seoul", f"--every 7d {KEPT} --tz Asia/Seoul"),
+        (
+            f"--cron @daily {KEPT}",
+            "--every 1h --overlap allow",
+            f"--every 1h {KEPT} --overlap allow",
+        ),
+        (
+            "--every 1h --after-end --max-runs 3",
+            "--every 2h",
+            "--every 2h --after-end --max-runs 3",
+        ),
+        ("--every 1h --overlap buffer_all", "--every 1h --after-end", "--every 1h --after-end"),
+    ],
+)
+def test_update_keeps_what_it_does_not_name(jobs, before, edit, after):
+    run(f"job create --name a {before}")
+    assert "Warning" not in run(f"job update --name a {edit}")
+    run(f"job create --name b {after or f'{edit} {KEPT}'}")
+    assert jobs()["a"].schedule == jobs()["b"].schedule
+
+
+def test_whole_schedule_removes_options(cluster, jobs):
+    run(f"job create --name a --cron @daily {KEPT}")
+    run("job update --name a --schedule " + '{"type":"cron","expression":"@hourly"}')
+    assert jobs()["a"].schedule == Cron("@hourly", "Asia/Tokyo", overlap="skip")
     once = cluster.client().create().job_id
     assert "recurring" in run(f"job update {once} --exclude-date 2040-12-24", code=2)
 

@@ -43,23 +43,25 @@ async def cluster(idle):
         yield idle
 
 
-async def test_return_after_a_failed_card_and_a_notice_is_warned_of(cluster, caplog):
+async def test_return_after_a_failed_card_and_a_notice_is_billed(cluster):
     plan = partial(monthly, pause_on_failure=True)
     await put(plan(), "expired")
     await cluster.advance(days=10)
-    assert (await put(plan(until=MARCH_31), "expired")).warnings == []
+    await put(plan(until=MARCH_31), "expired")
     await cluster.advance(days=100)
-    (warning,) = (await put(plan())).warnings
-    assert "'default.ann' has been paused since 2027-03-01" in warning
-    assert "('failure')" in warning
-    assert "`delete_schedule`" in warning
-    assert warning in caplog.text
+    changed = await put(plan())
+    assert (changed.status, changed.warnings) == ("created", [])
     await cluster.advance(days=40)
-    assert bills == []
-    await bill.adelete_schedule("ann")
-    assert (await put(plan())).warnings == []
-    await cluster.advance(days=1)
-    assert bills == ["07-29"]
+    assert bills == ["06-19", "07-19"]
+
+
+async def test_pause_that_outlasts_until_can_still_be_caught_up(cluster):
+    changed = await put(Every(10 * DAY, until=MARCH_31))
+    await cluster.client().pause_job(changed.job_id)
+    await cluster.advance(days=40)
+    await cluster.client().resume_job(changed.job_id, missed="catch_up")
+    await cluster.advance(minutes=1)
+    assert len(bills) == 1
 
 
 @pytest.mark.parametrize("until", [None, MARCH_31 + 60 * DAY])
@@ -70,12 +72,13 @@ async def test_edit_during_a_live_pause_keeps_it_quietly(cluster, until):
     assert (await bill.aget_schedule("ann")).paused
 
 
-async def test_timer_that_passed_in_a_pause_is_moved_with_a_warning(cluster):
+async def test_timer_that_passed_in_a_pause_does_not_hold_the_next(cluster):
     await put(At(MARCH_1 + DAY))
     await (await bill.aget_schedule("ann")).pause(until=MARCH_31)
     await cluster.advance(days=2)
-    (warning,) = (await put(At(MARCH_1 + 3 * DAY))).warnings
-    assert "nothing runs until 2027-03-31" in warning
+    await put(At(MARCH_1 + 3 * DAY))
+    await cluster.advance(days=2)
+    assert bills == ["03-04"]
 
 
 @pytest.mark.parametrize("until", [None, MARCH_31 + HOUR])

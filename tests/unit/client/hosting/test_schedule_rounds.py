@@ -2,12 +2,13 @@
 
 import asyncio
 import threading
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from support.old_states import upgraded
-from timeball import App, Every, Retry, RetryLater, current_execution
+from timeball import App, Cron, Every, Retry, RetryLater, Snooze, current_execution
 from timeball.client import At, Client, Conflict, InvalidRequest, Worker
 from timeball.client.tasks import schedule_lookups
 from timeball.client.testing import SyncVirtualCluster, VirtualCluster
@@ -270,22 +271,99 @@ async def test_cancel_of_the_next_timer_by_its_id_spares_the_running_one(cluster
     assert sent == ["first"]
 
 
+def waiting_task(how):
+    """Return a task whose run with the text "first" waits for a day, and then takes an hour."""
+
+    @App("shop").task(retry=Retry(initial_delay=DAY, max_delay=DAY, jitter_pct=0))
+    async def call(text: str, minutes: int = 0) -> None:
+        run = current_execution()
+        if text == "first" and how == "message":
+            with suppress(TimeoutError):
+                await run.receive("answer", timeout=DAY)
+        elif text == "first" and how not in log:
+            log.append(how)
+            raise Snooze(DAY) if how == "snooze" else OSError("nobody answers")
+        log.append(f"{text} begins")
+        await asyncio.sleep(minutes * 60)
+        log.append(f"{text} ends")
+
+    return call
+
+
+@pytest.mark.parametrize("how", ["message", "snooze", "retry"])
 @pytest.mark.parametrize("deletes", [False, True])
-async def test_timer_waits_for_the_retry_of_an_earlier_one_unless_that_is_deleted(cluster, deletes):
+async def test_timer_is_on_time_while_an_earlier_one_waits(cluster, how, deletes):
+    call = waiting_task(how)
+    async with Worker(cluster.client(), tasks=[call]):
+        await put_due(cluster, "first", task=call)
+        await put_due(cluster, "second", task=call)
+        assert log[-2:] == ["second begins", "second ends"]
+        await call.aput_schedule("ann", At(cluster.now + DAY - HOUR), "third", 120)
+        if deletes:
+            assert await call.adelete_schedule("ann") is True
+        await cluster.advance(days=2)
+    # The first is due again while the third runs, and waits for it.
+    later = ["third begins", "third ends", "first begins", "first ends"]
+    assert log[log.index("second ends") + 1 :] == ([] if deletes else later)
+
+
+async def test_due_timer_starts_when_the_running_one_goes_to_sleep(cluster):
     @App("shop").task
-    async def call(text: str) -> None:
-        if text == "first" and current_execution().attempt == 1:
-            if deletes:
-                await call.adelete_schedule("ann")
-            raise RetryLater(HOUR)
+    async def call(text: str, minutes: int) -> None:
         log.append(text)
+        await asyncio.sleep(minutes * 60)
+        await current_execution().sleep("until she answers", DAY)
 
     async with Worker(cluster.client(), tasks=[call]):
-        for text in ("first", "second"):
-            await call.aput_schedule("ann", At(cluster.now + MINUTE), text)
-            await cluster.advance(minutes=2)
+        for text in "abcd":
+            await put_due(cluster, text, 5, task=call)
+        await cluster.advance(hours=1)
+        assert log == list("abcd")
+
+
+@pytest.mark.parametrize(
+    ("times", "at"),
+    [
+        (At(START + DAY), START + DAY),
+        (Cron("0 0 1 6 *"), START.replace(month=6)),
+        (Every(HOUR, start=START + DAY, max_runs=2), START + DAY),
+    ],
+    ids=["timer", "cron", "start"],
+)
+@pytest.mark.parametrize("in_two_edits", [False, True])
+async def test_due_run_keeps_its_arguments_when_its_schedule_gets_other_times(
+    cluster, times, at, in_two_edits
+):
+    await remind.aput_schedule("ann", Every(HOUR), "hourly")
+    await cluster.advance(minutes=61)
+    if in_two_edits:
+        await remind.aput_schedule("ann", times, "hourly")
+    await remind.aput_schedule("ann", times, "later")
+    async with Worker(cluster.client(), tasks=[remind]):
+        await cluster.advance_to(at - MINUTE)
+        assert log == ["hourly begins", "hourly ends"]
         await cluster.advance(hours=2)
-    assert log == (["second", "first"] if deletes else ["first", "second"])
+    assert log[2:] == ["later begins", "later ends"]
+
+
+@pytest.mark.parametrize("options", [{}, {"until": START + DAY, "overlap": "buffer_one"}])
+async def test_due_run_takes_new_arguments_if_its_times_stay(cluster, options):
+    await remind.aput_schedule("ann", Every(HOUR), "typo")
+    await cluster.advance(minutes=61)
+    await remind.aput_schedule("ann", Every(HOUR, **options), "corrected")
+    await work(cluster, MINUTE)
+    assert log == ["corrected begins", "corrected ends"]
+
+
+async def test_due_run_that_keeps_its_arguments_can_be_withdrawn(cluster):
+    """The fixture loads a snapshot, which must not refer to the withdrawn run."""
+    put = await remind.aput_schedule("ann", Every(HOUR, after_end=True), "flaky")
+    await cluster.client().trigger_job(put.job_id)
+    await work(cluster, MINUTE)
+    await cluster.advance(hours=2)
+    await remind.aput_schedule("ann", Every(DAY, after_end=True), "daily")
+    await work(cluster, MINUTE)
+    assert "daily begins" not in log
 
 
 async def test_retry_of_an_ended_schedule_waits_while_the_new_round_runs(cluster):

@@ -71,14 +71,14 @@ async def test_operator_runs_a_delayed_job_now():
 
 
 @virtual
-async def test_requests_that_would_reach_beyond_a_run_say_so():
+async def test_requests_that_would_reach_beyond_a_run_are_refused():
     nodes = await AuthNodes().start()
     run = await run_that_backs_off(nodes)
     refused = await nodes.ask(ADMIN, "POST", f"/v1/jobs/{run}/cancel")
     assert refused.status == 409
     assert f"execution cancel {run}" in refused.body["detail"]
-    [warning] = (await nodes.admin("POST", f"/v1/jobs/{run}/pause"))["warnings"]
-    assert f"schedule, sync. For that run alone, use `timeball execution pause {run}`" in warning
+    refused = await nodes.ask(ADMIN, "POST", f"/v1/jobs/{run}/pause")
+    assert f"For that run alone, use `timeball execution pause {run}`" in refused.body["detail"]
     for path in ("/v1/bulk/preview", "/v1/bulk"):
-        response = await nodes.admin("POST", path, {"action": "cancel", "filter": {"job": run}})
-        assert "whole schedule" in response["warnings"][0]
+        refused = await nodes.ask(ADMIN, "POST", path, {"action": "cancel", "filter": {"job": run}})
+        assert (refused.status, "would cancel all of them" in refused.body["detail"]) == (409, True)

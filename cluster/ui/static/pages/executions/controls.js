@@ -70,7 +70,7 @@ export function executionControls(execution, job) {
   return [
     state === "dead" && can("operate", queue) && actionButton("Retry", "", () => replay(id)),
     triggerable && actionButton("Trigger schedule", "", () => trigger(job)),
-    copyable && dialogButton("Rerun", "", () => rerunDialog(job)),
+    copyable && dialogButton("Rerun", "", () => rerunDialog(job, id)),
     canSteer(queue) &&
       job &&
       !job.step_count &&

@@ -36,17 +36,12 @@ function changes(shown, edited) {
   };
 }
 
-/** @param {Api.JobView} job */
-export async function rerunDialog({
-  job_id: id,
-  queue,
-  task,
-  timetable,
-  version,
-  idempotency_key,
-  debounce,
-}) {
-  const { payload } = await getVerbatim(path`v1/jobs/${id}`);
+/**
+ * @param {Api.JobView} job
+ * @param {string} id The execution, whose arguments may differ from those of its schedule.
+ */
+export async function rerunDialog({ queue, task, timetable, idempotency_key, debounce }, id) {
+  const { payload } = await getVerbatim(path`v1/executions/${id}`);
   const shown = editable(maskedArguments(payload));
   const hidden = sensitiveNames(payload);
   const send = sendingOnce();
@@ -71,7 +66,6 @@ export async function rerunDialog({
         ${idempotency_key && " It has no idempotency key."}
         ${debounce && " It is not debounced."}
         ${timetable && " It runs once, outside the schedule and its overlap policy."}
-        ${timetable && version > 1 && " It takes the schedule's present arguments, which may differ from this run's. To repeat a dead letter with its own arguments, choose Retry."}
       </p>
       ${jsonField(isObject(shown) ? "Arguments" : "Payload", "args", toJson(shown, 2), {
         object: isObject(shown),
