@@ -48,7 +48,7 @@ def test_zone_that_a_file_may_mean_for_its_exclusions_leaves_the_interval_elapse
         ("--every 2w --start 2030-03-19T08:00Z --tz Europe/Berlin", "2030-04-02T09:00:00+02:00"),
         ("--months 1 --start 2030-01-31T08:00Z --tz Europe/Berlin", "2030-02-28T09:00:00+01:00"),
         ("--every 1d --calendar --tz Asia/Tokyo --exclude-date 2030-12-24", "+09:00"),
-        ("--every 1d --tz Asia/Tokyo --exclude-date 2030-12-24", "add --calendar"),
+        ("--every 1d --tz Asia/Tokyo --exclude-date 2030-12-24", "every 1d (Asia/Tokyo)"),
         ("--every 5m --after-end --immediately", "count from the end of the previous run"),
     ],
 )

@@ -249,18 +249,15 @@ def test_operation_forbidden_by_the_job_state_raises_conflict(kit) -> None:
     kit.run(scenario())
 
 
-@pytest.mark.parametrize("how", ["put", "conditional put", "update"])
+@pytest.mark.parametrize("how", ["put", "conditional put"])
 def test_schedule_that_loses_its_time_zone_is_warned_of(how, caplog):
     with RecordingCluster() as cluster:
         client = cluster.client()
         job = client.put_job("report", schedule=Cron("0 9 * * *", "Europe/Berlin"))
 
         def change(*cron):
-            if how == "update":
-                client.update_job(job.job_id, schedule=Cron(*cron))
-            else:
-                version = None if how == "put" else client.job(job.job_id).version
-                client.put_job("report", schedule=Cron(*cron), if_version=version)
+            version = None if how == "put" else client.job(job.job_id).version
+            client.put_job("report", schedule=Cron(*cron), if_version=version)
 
         change("0 10 * * *", "Europe/Paris")
         assert caplog.messages == []

@@ -82,12 +82,12 @@ def test_ids_of_a_recurring_job_are_refused_where_they_are_ambiguous(cluster):
             call(job.job_id)
     for call in (
         client.cancel,
+        client.pause_job,
         lambda given: client.start_bulk("cancel", job=given),
         lambda given: client.purge_matching(job=given),
     ):
         with pytest.raises(Conflict, match="one run of a recurring job"):
             call(job.execution_id)
-    assert client.pause_job(job.execution_id).job_id == job.job_id
 
 
 @virtual

@@ -147,7 +147,7 @@ def test_create_command_with_a_name_puts_the_whole_job_definition(kit) -> None:
 
 
 def test_update_command_sends_only_the_given_options(kit) -> None:
-    words = ["--payload", "null", "--every", "5s", "--priority", "1", "--no-attempt-timeout"]
+    words = ["--payload", "null", "--after", "5s", "--priority", "1", "--no-attempt-timeout"]
     result, [seen] = answered(
         kit, "/v1/jobs/7", CHANGED, "job", "update", "7", *words, "--if-version", "2"
     )

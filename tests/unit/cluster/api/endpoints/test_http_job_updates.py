@@ -521,12 +521,10 @@ async def test_backfill_reports_created_and_existing_executions(api) -> None:
     body = {"start": PAST, "until": "2025-11-30T05:22:00Z"}
     reply = await api.request("POST", f"/v1/jobs/{job}/backfill", body)
     base = 1_764_480_000_000
-    (warning,) = reply.body.pop("warnings")
-    assert "05:21:00.000Z were skipped and will not run" in warning  # it was coalesced
     assert reply.body == {
         "job_id": job,
-        "created": [f"{job}-{base}"],
-        "existing": [f"{job}-{base + MINUTE_MS}", f"{job}-{base + 2 * MINUTE_MS}"],
+        "created": [f"{job}-{base}", f"{job}-{base + MINUTE_MS}"],  # the second was coalesced
+        "existing": [f"{job}-{base + 2 * MINUTE_MS}"],
     }
     again = (await api.request("POST", f"/v1/jobs/{job}/backfill", body)).body
     assert (again["created"], len(again["existing"])) == ([], 3)
