@@ -56,12 +56,15 @@ class TimeballError(Exception):
         replaced_by: The execution that replaces the requested one, if its job was rescheduled.
         reason: "inbox_full" for a `Conflict` that ends when the recipient reads; usually empty.
         outcome: "not_applied" if the request certainly had no effect, "unknown" if it may have.
+        jobs: If the cluster has refused jobs of `enqueue_many` or `create_many`, one handle for
+            each call. The jobs exist, except those with the status "refused". Otherwise empty.
     """
 
     status: ClassVar[int] = 500
     code: ClassVar[str] = "internal-error"
     title: ClassVar[str] = "Internal server error"
     outcome: ClassVar[WriteOutcome] = ""
+    jobs: Sequence[Any] = ()
 
     def __init__(
         self,
@@ -276,18 +279,12 @@ class PreconditionFailed(TimeballError):
 
 
 class Overloaded(TimeballError):
-    """A limit was reached and the request was not applied. Retry after `retry_after_ms`.
-
-    Attributes:
-        jobs: If `enqueue_many` has given up waiting for room, the handle of each of its calls.
-            The jobs exist, except those with the status "refused". Otherwise it is empty.
-    """
+    """A limit was reached and the request was not applied. Retry after `retry_after_ms`."""
 
     status = 503
     code = "overloaded"
     title = "The cluster is overloaded"
     outcome = "not_applied"
-    jobs: Sequence[Any] = ()
 
 
 class Unavailable(TimeballError):

@@ -20,6 +20,7 @@ from timeball.bench.durable import shop
 from timeball.bench.harness import numbered_jobs
 from timeball.bench.members import STEPS
 from timeball.client import Client, Outbox, OutcomeUnknown, PermissionDenied, TimeballError
+from timeball.client.api.refused_jobs import with_refusals
 from timeball.client.messages import After, Debounce, NewJob, NewStep
 from timeball.client.messages.notifications import (
     NOTIFICATION_QUEUE,
@@ -142,7 +143,8 @@ class Features:
         debounce = Debounce(key=f"burst-{number}", delay_ms=500)
         earlier = None
         for item in (f"burst-{number}-{place}" for place in range(3)):
-            (created,) = await self._client.create_many([_job(ITEMS, item, debounce=debounce)])
+            job = _job(ITEMS, item, debounce=debounce)
+            (created,) = await with_refusals(self._client.create_many([job]))
             # A merge replaces the earlier payload, so that item must then have no execution.
             if created.merged and earlier:
                 self.expected.items[earlier] = ("debounce", None)
@@ -186,7 +188,8 @@ class Features:
         self, rule: str, queue: str, items: list[str], state: str, **options: Any
     ) -> int:
         """Return how many were accepted. The others must not exist."""
-        results = await self._client.create_many([_job(queue, item, **options) for item in items])
+        jobs = [_job(queue, item, **options) for item in items]
+        results = await with_refusals(self._client.create_many(jobs))
         for item, created in zip(items, results, strict=True):
             self.expected.items[item] = (rule, state if created.status == "created" else None)
         return sum(created.status == "created" for created in results)
@@ -205,7 +208,8 @@ class Features:
     async def _submit_and_search(self, number: int) -> None:
         """Every node must find a job by its argument, while it runs and moves to the archive."""
         numbers = range(number * BATCH, (number + 1) * BATCH)
-        results = await self._client.create_many([numbered_jobs.job_of(one) for one in numbers])
+        jobs = [numbered_jobs.job_of(one) for one in numbers]
+        results = await with_refusals(self._client.create_many(jobs))
         known = self.expected.history
         finding = self.expected.finding("search")
         known |= {

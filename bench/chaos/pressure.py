@@ -21,6 +21,7 @@ from timeball.bench.verify.history import CreateSent, JobAcknowledged
 from timeball.bench.verify.metrics import rank
 from timeball.bench.verify.run import Run
 from timeball.client import After, Client, NewJob, Overloaded, TimeballError
+from timeball.client.api.refused_jobs import with_refusals
 
 HOLD_MS = 20_000
 """How long a task sleeps with its checkpoints, and a large job waits."""
@@ -120,7 +121,7 @@ class Pressure:
 
     async def _submit(self, client: Client, jobs: list[NewJob]) -> None:
         try:
-            results = await client.create_many(jobs)
+            results = await with_refusals(client.create_many(jobs))
             refusals = [one.problem.detail for one in results if one.problem]
             self._hoarded += [one.execution_id for one in results if not one.problem]
         except Overloaded as error:

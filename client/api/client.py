@@ -33,7 +33,7 @@ from timeball.client.api.connection import (
     resolve,
     resolve_failover_wait,
 )
-from timeball.client.api.create_middleware import CreateMiddleware, around_create_many, chain
+from timeball.client.api.create_middleware import CreateMiddleware, chain, create_through
 from timeball.client.api.dead_letters import DeadLetterCalls
 from timeball.client.api.durable import DurableCalls
 from timeball.client.api.erasures import ErasureCalls
@@ -41,6 +41,7 @@ from timeball.client.api.job_keywords import CreateKeywords, job_fields, shows_k
 from timeball.client.api.named_limits import LimitCalls
 from timeball.client.api.notifications import NotificationCalls
 from timeball.client.api.queues import QueueCalls
+from timeball.client.api.refused_jobs import raise_if_refused
 from timeball.client.api.rescheduling import RescheduleCalls
 from timeball.client.api.tasks import TaskCalls
 from timeball.client.api.versions import VersionCalls
@@ -299,8 +300,14 @@ class Client(
 
         Jobs that do not fit into one request are sent in consecutive requests. If a later request
         fails, the jobs of the earlier ones exist, and a note on the exception says how many.
+
+        Raises:
+            TimeballError: The cluster has refused a job, and `create` would raise this error for
+                it. The error's `jobs` are the results, whose `status` says which jobs exist.
         """
-        return await chain(around_create_many(self._middleware), self._create_many)(jobs)
+        results = await create_through(self._middleware, self._create_many, jobs)
+        raise_if_refused(results)
+        return results
 
     async def _create_many(self, jobs: Sequence[NewJob]) -> list[messages.JobCreated]:
         results: list[messages.JobCreated] = []

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
+from timeball.client.errors import TimeballError
 from timeball.client.messages import JobCreated, NewJob
 
 Given = TypeVar("Given")
@@ -23,7 +24,7 @@ def for_create_many(
 ) -> Callable[[CreateManyMiddleware], CreateManyMiddleware]:
     """Return a decorator that registers the batch form of `middleware`, for `create_many`.
 
-    `create_many` and `Task.submit_many` skip middleware that has no batch form.
+    Without one, `create_many` and `Task.submit_many` send a request for each job.
     """
 
     def register(function: CreateManyMiddleware) -> CreateManyMiddleware:
@@ -35,9 +36,28 @@ def for_create_many(
     return register
 
 
-def around_create_many(middleware: Sequence[CreateMiddleware]) -> list[CreateManyMiddleware]:
-    """Return the functions that `for_create_many` has registered for this middleware, in order."""
-    return [one.around_create_many for one in middleware if hasattr(one, "around_create_many")]
+async def create_through(
+    middleware: Sequence[CreateMiddleware], send: CreateMany, jobs: Sequence[NewJob]
+) -> list[JobCreated]:
+    """Send jobs through the batch forms of the middleware, or one by one if any has none."""
+    forms = [one.around_create_many for one in middleware if hasattr(one, "around_create_many")]
+    if len(forms) == len(middleware):
+        return await chain(forms, send)(jobs)
+
+    async def send_one(job: NewJob) -> JobCreated:
+        # In a batch of one, a refused job is a result, as in any other batch.
+        return (await send([job]))[0]
+
+    create = chain(middleware, send_one)
+    results: list[JobCreated] = []
+    for job in jobs:
+        try:
+            results.append(await create(job))
+        except TimeballError as error:
+            # A caller that repeats the whole list would create those twice.
+            error.add_note(f"The first {len(results)} jobs were already submitted.")
+            raise
+    return results
 
 
 def chain(

@@ -9,7 +9,6 @@ from typing import Any, Protocol, Self
 from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.named_limits import AnyLimit
 from timeball.client.handlers.durable_state import HasDurableState
-from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.transport.scopes import current_loop
 
 
@@ -111,9 +110,8 @@ class NamedLimitMethods(HasDurableState):
         """
         # A plain function that forgot `sync` would get a coroutine, and silently hold nothing.
         if current_loop() is None:
-            warn_of_mistake(
-                "run.hold_limit is async, and holds nothing unless it is awaited; in a plain "
-                "function, write run.sync.hold_limit"
+            raise TypeError(
+                "run.hold_limit is async; in a plain function, write run.sync.hold_limit"
             )
         # A hold stores nothing, so a batch function may make one. `start_durable` would refuse it.
         holder: RunLimits = self.limit_holder()

@@ -33,7 +33,6 @@ from timeball.client.messages import (
 from timeball.client.messages.durations import either, with_ms_names
 from timeball.client.messages.options import JobOptionKeywords
 from timeball.client.messages.validation import suggestion, validated
-from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks.arguments import Parameters
 from timeball.client.tasks.time_zones import in_zone_of
 from timeball.client.values.task_aliases import record_aliases
@@ -218,22 +217,21 @@ def check_schedule(schedule: object, task: str) -> None:
         )
 
 
-def warn_if_refused(options: Mapping[str, Any], task: str) -> None:
-    """Warn of a value that the cluster refuses. It is no error: `with_options` may replace it."""
+def check_values(options: Mapping[str, Any], task: str) -> None:
+    """Raise ValueError for a value with which the cluster would refuse the task's jobs."""
     if isinstance(queue := options.get("queue"), str) and not re.match(QUEUE_NAME, queue):
-        warn_of_mistake(f"task {task!r}: the name of a queue must be {NAME_RULE}, got {queue!r}")
+        raise ValueError(f"task {task!r}: the name of a queue must be {NAME_RULE}, got {queue!r}")
     for name in sorted(options.keys() - _CHECKED_ELSEWHERE):
         try:
             if options[name] is not None:
-                # Each option is checked alone, so that every invalid one gets its warning.
                 validated(normalized(NewJob(**{name: options[name]})), f"task {task!r}")
         except (ValueError, InvalidRequest) as error:
             hint = " (9 runs first)" if name == "priority" else ""
-            warn_of_mistake(f"{error}{hint}; the cluster will refuse this task's jobs")
+            raise ValueError(f"{error}{hint}") from None
 
 
 def check_debounce(debounce: object, signature: inspect.Signature, task: str) -> None:
-    """Raise TypeError for a mistake. A misspelled name in `per` would merge unrelated calls."""
+    """Raise TypeError for a mistake. A missing or misspelled `per` would merge unrelated calls."""
     if debounce is None:
         return
     if not isinstance(debounce, Debounce):
@@ -247,6 +245,12 @@ def check_debounce(debounce: object, signature: inspect.Signature, task: str) ->
     if debounce.delay_ms is None:
         raise TypeError(f"task {task!r}: Debounce needs delay=timedelta(...)")
     parameters = signature.parameters
+    if parameters and not (key or debounce.paths):
+        raise TypeError(
+            f"task {task!r}: Debounce must say which calls replace each other: per="
+            f'"{next(iter(parameters))}" for one job per value of that argument, or key="all" '
+            "for one job with the arguments of the last call"
+        )
     if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
         return
     for path in debounce.paths:

@@ -39,6 +39,7 @@ from timeball.client import (
     current_execution,
     task,
 )
+from timeball.client.api.refused_jobs import with_refusals
 from timeball.client.definitions.named_limits import Limit
 from timeball.client.messages import LimitUse
 
@@ -164,7 +165,7 @@ class LibrarySubmitter(Submissions):
             )
             for number, due_ms in zip(numbers, dues_ms, strict=True)
         ]
-        return await current_client().create_many(jobs)
+        return await with_refusals(current_client().create_many(jobs))
 
     def _limits(self, number: int) -> tuple[LimitUse, ...]:
         keys = self._plan.limit_keys

@@ -148,9 +148,7 @@ _DEBOUNCE_OPTIONS = (
         "Run once, this long after the last submit with the same debounce key.",
         to="debounce_delay_ms",
     ),
-    option(
-        "--debounce-key", "Submits with this key are merged. Optional if the payload calls a task."
-    ),
+    option("--debounce-key", "Submits with this key are merged. [default: equal calls of a task]"),
     repeatable(
         "--debounce-per FIELD",
         "Merge only submits with equal values of this payload field or task argument.",

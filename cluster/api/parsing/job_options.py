@@ -158,6 +158,9 @@ def parse_debounce(
         raise InvalidRequest.at(f"{field}.key", "required for a job that has no task")
     arguments = payload.get("args", {}) if called else payload
     values = {path: _value_at(arguments, path, bool(called), f"{field}.per") for path in paths}
+    if not (debounce.key or paths or spec.concurrency_key) and arguments:
+        # Nothing says which submits replace each other, so only equal ones do.
+        values = {"": arguments}
     # The digest identifies the submits that are merged. With the task in it, two tasks that choose
     # the same key stay apart.
     digest = fingerprint(task, debounce.key, values)

@@ -19,7 +19,7 @@ async def test_a_thousand_debounced_submits_across_a_failover_give_one_run(tmp_p
     """The delay is an hour, however slow the machine is. The last submit shortens it."""
     runs: list[int] = []
 
-    @task(debounce=Debounce(delay_ms=3_600_000))
+    @task(debounce=Debounce(delay_ms=3_600_000, key="all"))
     async def reindex(version: int) -> int:
         runs.append(version)
         return version
@@ -32,7 +32,7 @@ async def test_a_thousand_debounced_submits_across_a_failover_give_one_run(tmp_p
             await submits[SUBMITS // 10]
             await cluster.kill(leader)
             jobs = await asyncio.gather(*submits)
-            soon = reindex.with_options(debounce=Debounce(delay_ms=100))
+            soon = reindex.with_options(debounce=Debounce(delay_ms=100, key="all"))
             jobs.append(await soon.submit(client, SUBMITS - 1))
             assert await jobs[0].result(wait_ms=60_000) == SUBMITS - 1
         (stored,) = [job async for job in client.jobs(consistency="strong")]

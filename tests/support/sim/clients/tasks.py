@@ -27,6 +27,7 @@ from support.sim.loop import Process
 from support.sim.node import InOrder, Place
 from support.sim.plans import Plan
 from timeball.client import Client, Worker, Workflow
+from timeball.client.api.refused_jobs import with_refusals
 from timeball.client.errors import (
     Conflict,
     NotCaughtUp,
@@ -182,7 +183,7 @@ class TaskWorkload:
         task = programs.main.with_options(limits=limit_uses())
         calls = [{"program": programs.as_arguments(program)} for program in batch]
         with contextlib.suppress(*_TEMPORARY):
-            jobs = await task.submit_many(self._client, calls)
+            jobs = await with_refusals(task.submit_many(self._client, calls))
             self._acknowledged += [job.execution_id for job in jobs if job.status != "refused"]
             for job, program in zip(jobs, batch, strict=True):
                 if job.status != "refused":

@@ -30,6 +30,7 @@ from support.sim.mixed.draws import (
 )
 from support.sim.mixed.programs import OF_ONE_SUBMIT, REQUEST, SIGNAL
 from timeball.client import Workflow, messages
+from timeball.client.api.refused_jobs import with_refusals
 from timeball.client.errors import InvalidRequest, NotFound
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema.definitions import OVERLAPS
@@ -70,7 +71,7 @@ class Operator:
     async def submit_many(self) -> None:
         """Real applications submit many jobs of one kind, which then all wait at the same step."""
         jobs = [self._job("idempotency_key") for _ in range(self._rng.choice([1, 4]))]
-        for created in await self._client.create_many((jobs * 4)[:4]):
+        for created in await with_refusals(self._client.create_many((jobs * 4)[:4])):
             self._checker.acknowledged(created)
 
     async def submit_prepared(self) -> None:
@@ -78,7 +79,8 @@ class Operator:
         with suppress(TimeoutError):  # a run is shorter than the longest wait
             async with asyncio.timeout(5):
                 calls = [task.prepare(program)] * 2
-                for created in await task.submit_many(self._client, calls, when_full="wait"):
+                sending = task.submit_many(self._client, calls, when_full="wait")
+                for created in await with_refusals(sending):
                     self._checker.acknowledged(created)
 
     async def submit_workflow(self) -> None:
@@ -116,7 +118,7 @@ class Operator:
 
     async def submit_replacement(self) -> None:
         """Enqueue a job with a key, cancel it, and start the key's next job."""
-        (created,) = await self._client.create_many([job := self._keyed_job()])
+        (created,) = await with_refusals(self._client.create_many([job := self._keyed_job()]))
         await asyncio.sleep(self._rng.choice([0, 0.05, 0.2]))
         if created.job_id:
             await self._client.cancel(created.job_id)

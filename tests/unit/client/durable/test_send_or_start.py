@@ -169,7 +169,9 @@ async def test_key_of_another_task_and_a_debounce_are_refused():
         with pytest.raises(KeyReused):
             await account.asend_or_start("k", "withdraw", 1, args=[5])
         with pytest.raises(InvalidRequest, match="debounce"):
-            await collect.with_options(debounce=Debounce(delay=MINUTE)).asend_or_start("d", "add")
+            await collect.with_options(debounce=Debounce(delay=MINUTE, key="all")).asend_or_start(
+                "d", "add"
+            )
         renamed = task(name="gather", aliases=["collect"])(collect.function)
         assert (await renamed.asend_or_start("k", "add", 2)).id == first.id
 

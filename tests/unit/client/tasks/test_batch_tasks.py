@@ -657,15 +657,16 @@ def test_results_of_a_list_that_was_reordered_in_place_have_a_warning(app, body,
             assert ["reordered its list" in text for text in stored] == [True] * warns
 
 
-def test_plain_function_is_warned_that_the_async_hold_limit_holds_nothing(app):
+def test_plain_function_cannot_call_the_async_hold_limit(app):
     api = app.limit("api", max_concurrency=9)
 
     @app.batch(size=2)
     def plain(numbers: list[int]) -> None:
-        current_execution().hold_limit(api, SECOND).close()
+        with pytest.raises(TypeError, match=r"write run\.sync\.hold_limit"):
+            current_execution().hold_limit(api, SECOND).close()
 
-    with ImmediateCluster(), pytest.warns(UsageWarning, match=r"write run\.sync\.hold_limit"):
-        plain.enqueue(1)
+    with ImmediateCluster():
+        plain.enqueue(1).result()
 
 
 def test_mistakes_are_refused_where_they_are_made(app):

@@ -71,9 +71,9 @@ def test_celery_attributes_are_missing_and_name_the_right_form(timeball_recordin
     assert mock.create_autospec(send).enqueue() is not None
 
 
-def test_retry_on_warns_if_the_app_allows_one_attempt():
+def test_retry_on_is_refused_if_the_app_allows_one_attempt():
     app = App("shop", retry=Retry(max_attempts=1))
-    with pytest.warns(UserWarning, match="has retry_on, but is never retried"):
+    with pytest.raises(ValueError, match="has retry_on, but would never be retried"):
         app.task(retry_on=OSError)(plain)
     app.task(name="other", retry_on=OSError, retry=Retry())(plain)
 

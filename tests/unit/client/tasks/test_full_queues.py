@@ -8,7 +8,17 @@ from datetime import timedelta
 import pytest
 
 from timeball import App, Every, current_execution
-from timeball.client import Outbox, Overloaded, Unavailable, Worker
+from timeball.client import (
+    KeyReused,
+    NewJob,
+    Outbox,
+    Overloaded,
+    QueueDraining,
+    Unavailable,
+    Worker,
+    current_sync_client,
+    task,
+)
 from timeball.client.messages import LimitUse, RateLimit
 from timeball.client.testing import ImmediateCluster, RecordingCluster, VirtualCluster
 
@@ -58,10 +68,14 @@ async def cluster():
         yield started
 
 
-async def test_default_refuses_at_once_and_names_the_option(cluster, caplog):
-    jobs = await load.aenqueue_many(rows(5))
+async def test_default_raises_at_once_with_every_handle(cluster):
+    with pytest.raises(Overloaded, match="3 of the 5 jobs exist") as caught:
+        await load.aenqueue_many(rows(5))
+    jobs = caught.value.jobs
     assert [job.status for job in jobs] == ["created"] * 3 + ["refused"] * 2
-    assert 'pass when_full="wait"' in caplog.text
+    assert 'pass when_full="wait"' in caught.value.__notes__[0]
+    await jobs[2].result()
+    assert loaded == [0, 1, 2]
     with pytest.raises(ValueError, match='"refuse" or "wait"'):
         await load.aenqueue_many(rows(5), when_full="block")
 
@@ -171,12 +185,54 @@ async def test_jobs_that_fill_their_own_queue_wait_unless_they_take_all_its_slot
         assert min([await job.result() for job in jobs]) == outcome
 
 
-async def test_job_that_is_refused_for_another_reason_is_not_sent_again(cluster, caplog):
+async def test_job_that_is_refused_for_another_reason_is_not_sent_again(cluster):
     keyed = load.with_options(idempotency_key="a")
-    jobs = await load.aenqueue_many([keyed.prepare(1), keyed.prepare(2)], when_full="wait")
-    assert [job.status for job in jobs] == ["created", "refused"]
-    assert "refused 1 of 2" in caplog.text
-    assert "when_full" not in caplog.text
+    with pytest.raises(KeyReused) as caught:
+        await load.aenqueue_many([keyed.prepare(1), keyed.prepare(2)], when_full="wait")
+    assert [job.status for job in caught.value.jobs] == ["created", "refused"]
+
+
+@pytest.mark.parametrize("when_full", ["refuse", "wait"])
+def test_draining_queue_raises_as_for_one_job(timeball_sync_cluster, when_full):
+    current_sync_client().drain_queue("rows")
+    with pytest.raises(QueueDraining) as caught:
+        load.enqueue_many(rows(2), when_full=when_full)
+    assert [job.status for job in caught.value.jobs] == ["refused"] * 2
+
+
+async def test_plain_batch_raises_with_the_results_of_all_its_requests(cluster):
+    client = cluster.client()
+    await client.update_queue("plain", max_pending=1_100)
+    with pytest.raises(Overloaded) as caught:
+        await client.create_many([NewJob(queue="plain")] * 2_100)
+    assert [job.status for job in caught.value.jobs] == ["created"] * 1_100 + ["refused"] * 1_000
+
+
+async def test_middleware_without_a_batch_form_sees_each_job_of_a_batch(cluster):
+    seen = []
+
+    async def note(job, call_next):
+        seen.append(job.payload.args["row"])
+        return await call_next(job)
+
+    with pytest.raises(Overloaded) as caught:
+        await load.submit_many(cluster.client(middleware=[note]), rows(5, seconds=60))
+    assert seen == [0, 1, 2, 3, 4]
+    assert [job.status for job in caught.value.jobs] == ["created"] * 3 + ["refused"] * 2
+
+
+async def test_replay_gets_the_jobs_that_a_refused_call_has_created(cluster):
+    @task(queue="parents")
+    async def fan_out() -> list[str]:
+        try:
+            jobs = await load.with_options(delay=2 * DAY).aenqueue_many([(1,)] * 5)
+        except Overloaded as error:
+            jobs = error.jobs
+        await current_execution().sleep("later", DAY)
+        return [job.status for job in jobs]
+
+    async with Worker(cluster.client(), tasks=[fan_out], lease_ms=120_000, wait_ms=60_000):
+        assert await (await fan_out.aenqueue()).result() == ["created"] * 3 + ["refused"] * 2
 
 
 async def test_error_of_an_outage_says_how_many_jobs_exist(cluster):

@@ -109,7 +109,7 @@ def test_progress_ends_with_an_attempt_but_not_with_a_suspension(cluster):
 
 
 def test_each_id_of_a_debounced_job_stays_valid(cluster):
-    debounced, ids = ingest.with_options(debounce=Debounce(delay=MINUTE)), []
+    debounced, ids = ingest.with_options(debounce=Debounce(delay=MINUTE, key="all")), []
     for url in "abc":
         ids.append(debounced.enqueue(url).id)
         cluster.advance(seconds=30)

@@ -3,9 +3,9 @@
 import asyncio
 import copy
 import inspect
-import warnings
 from contextlib import contextmanager
 from datetime import timedelta
+from typing import Any
 from unittest import mock
 
 import msgspec
@@ -32,21 +32,20 @@ def warns_once(text):
     assert [each.filename for each in caught] == [__file__]
 
 
-def test_direct_call_of_a_task_with_options_warns_once_and_runs():
-    with warns_once(r"\.enqueue\("):
-        for _ in range(3):
-            assert send.with_options(delay=HOUR)("bob") == "hello bob"
-            with warnings.catch_warnings():  # makes Python forget what it has shown
-                assert send() == "hello ann"
+def test_direct_call_of_a_task_with_options_is_refused():
+    with pytest.raises(TypeError, match=r"\.enqueue\("):
+        send.with_options(delay=HOUR)("bob")
+    assert send() == "hello ann"
 
 
-def test_direct_call_of_a_batch_task_with_options_warns():
+def test_direct_call_of_a_batch_task_with_options_is_refused():
     @App("shop").batch(size=5)
     def echo(items: list[int]) -> list[int]:
         return items
 
-    with warns_once(r"\.enqueue\("):
-        assert echo.with_options(delay=HOUR)([1]) == echo([1])
+    with pytest.raises(TypeError, match=r"\.enqueue\("):
+        echo.with_options(delay=HOUR)([1])
+    assert echo([1]) == [1]
 
 
 async def test_handles_can_still_be_mocked():
@@ -85,8 +84,8 @@ async def test_blocking_wait_for_what_has_ended_does_not_warn(timeball_immediate
         ({"timeout": timedelta(0)}, "timeout"),
     ],
 )
-def test_value_that_the_cluster_would_refuse_warns_at_the_decorator(options, text):
-    with warns_once(text):
+def test_value_that_the_cluster_would_refuse_raises_at_the_decorator(options, text):
+    with pytest.raises(ValueError, match=text):
         App("shop").task(**options)(greet)
 
 
@@ -98,26 +97,32 @@ class Mailer:
 
 
 @pytest.mark.parametrize("function", [Mailer.send, Mailer.send_as.__func__])
-def test_method_whose_first_argument_would_replace_its_instance_warns(function):
-    with warns_once("no instance or class is passed"):
+def test_method_whose_first_argument_would_replace_its_instance_is_refused(function):
+    with pytest.raises(TypeError, match="no instance or class is passed"):
         App("shop").task(function)
 
 
-@pytest.mark.filterwarnings("error")
-def test_bound_method_or_checked_first_parameter_does_not_warn():
+def test_bound_method_or_checked_first_parameter_is_accepted():
     def enrol(cls: str, pupil: str) -> None: ...
 
     for function in (Mailer().send, Mailer.send_as, enrol):
         task(function)
 
 
-def test_delay_that_becomes_a_keyword_argument_warns(timeball_immediate):
+@pytest.mark.parametrize("option", [{"countdown": 5}, {"delay": HOUR}])
+def test_delay_that_would_become_a_keyword_argument_is_refused(timeball_immediate, option):
     @task
-    def echo(**values: int) -> dict[str, int]:
-        return values
+    def echo(**values: Any) -> list[str]:
+        return list(values)
 
-    with warns_once(r"with_options\(delay="):
-        assert echo.enqueue(countdown=5).result() == {"countdown": 5}
+    @task
+    def ship(delay: int, **values: Any) -> int:
+        return delay
+
+    with pytest.raises(TypeError, match="with_options"):
+        echo.enqueue(**option)
+    assert echo.enqueue(eta="tomorrow", size=5).result() == ["eta", "size"]
+    assert ship.enqueue(delay=5).result() == 5
 
 
 @task

@@ -193,7 +193,7 @@ async def test_declared_schedule_reacts_and_its_export_applies_without_a_change(
 
 async def test_debounced_job_reacts_once_with_its_last_arguments(shop):
     for report in (1, 2):
-        await shop.export.with_options(debounce=Debounce(delay=SECOND)).aenqueue(report)
+        await shop.export.with_options(debounce=Debounce(delay=SECOND, key="all")).aenqueue(report)
     await shop.cluster.run_until_idle()
     assert shop.seen() == [(2, "succeeded", "")]
 
@@ -377,7 +377,7 @@ def takes_two(ending: Ending, report: int) -> None: ...
         (takes_number, {}, "must take one argument"),
         (takes_two, {}, "must take one argument"),
         (lambda: None, {}, "must take one argument"),
-        (takes_ending, {"debounce": Debounce(delay=SECOND)}, "remove its debounce"),
+        (takes_ending, {"debounce": Debounce(delay=SECOND, key="all")}, "remove its debounce"),
         (takes_ending, {"idempotency_key": "k"}, "remove its idempotency_key"),
         (takes_ending, {"on_end": Reaction("other")}, "remove its on_end"),
         (takes_ending, {"limits": [Limit("api").per("ending.task")]}, "a fixed key and cost"),

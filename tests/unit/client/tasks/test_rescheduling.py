@@ -141,7 +141,10 @@ async def test_next_job_of_a_key_is_not_moved_past_its_expiry(cluster):
 
 
 async def test_debounced_job_is_moved_again_after_a_merge(cluster):
-    debounced, at = work.with_options(debounce=Debounce(delay=HOUR)), cluster.now + MINUTE
+    debounced, at = (
+        work.with_options(debounce=Debounce(delay=HOUR, key="all")),
+        cluster.now + MINUTE,
+    )
     for _ in range(2):
         job = await debounced.aenqueue()
         assert await job.reschedule(run_at=at)
@@ -149,7 +152,7 @@ async def test_debounced_job_is_moved_again_after_a_merge(cluster):
 
 
 async def test_run_now_ends_the_backoff_of_a_debounced_job_that_ran_before_its_moved_time(cluster):
-    debounced = work.with_options(debounce=Debounce(delay=timedelta(seconds=5)))
+    debounced = work.with_options(debounce=Debounce(delay=timedelta(seconds=5), key="all"))
     job = await debounced.aenqueue("fail")
     await job.reschedule(delay=DAY)
     await debounced.aenqueue("fail")
@@ -200,7 +203,7 @@ async def test_run_of_a_schedule_is_refused(cluster):
 
 @pytest.mark.timeball(raise_errors=False)
 def test_blocking_handle_moves_a_job_in_a_recording_cluster(timeball_recording):
-    job = work.with_options(debounce=Debounce(delay=HOUR)).enqueue("fail")
+    job = work.with_options(debounce=Debounce(delay=HOUR, key="all")).enqueue("fail")
     for wrong in ({}, {"delay": 60}, {"run_at": 5}, {"delay": HOUR, "run_at": datetime.now(UTC)}):
         with pytest.raises(TypeError):
             job.reschedule(**wrong)

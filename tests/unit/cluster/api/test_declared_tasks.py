@@ -196,8 +196,8 @@ async def test_what_only_python_can_compute_is_never_dropped_silently():
     app = App("shop")
     charge = charge_task(app, limits=[Limit("tokens").cost(lambda card: len(card))])
     app.before_enqueue(lambda _: None)
-    with pytest.warns(UserWarning, match="priority"):
-        odd = app.task(name="odd", priority=12)(charge.function)
+    odd = app.task(name="odd")(charge.function)
+    odd.options["priority"] = 12  # as another client may declare it
     nodes = await declared(charge, odd)
     refused = await call(nodes)
     assert (refused.status, "computes" in refused.body["detail"]) == (400, True)

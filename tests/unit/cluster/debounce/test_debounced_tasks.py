@@ -61,7 +61,7 @@ async def test_each_product_is_reindexed_once_and_every_handle_gets_that_result(
 async def test_run_for_submits_during_a_run_starts_when_that_one_ends(cluster, client):
     seen = []
 
-    @task(debounce=Debounce(delay_ms=SECOND))
+    @task(debounce=Debounce(delay_ms=SECOND, key="all"))
     async def slow(number: int) -> None:
         seen.append(f"start {number}")
         await asyncio.sleep(10)
@@ -137,6 +137,30 @@ async def test_debounced_job_cannot_be_a_step_or_get_an_expiry(client):
     created = await client.create(debounce=KEYED)
     with pytest.raises(Conflict, match="would drop the submits"):
         await client.update_job(created.job_id, expires_after_ms=5)
+
+
+def test_task_with_parameters_must_say_which_calls_replace_each_other():
+    unstated = Debounce(delay=SECOND)
+    with pytest.raises(TypeError, match=r'per="product".*key="all"'):
+        task(debounce=unstated)(reindex.function)
+    with pytest.raises(TypeError, match="must say which calls"):
+        reindex.with_options(debounce=unstated)
+    task(name="sweep", debounce=unstated)(lambda: None)
+
+
+@pytest.mark.parametrize(
+    ("stated", "options", "merged"),
+    [
+        ({}, {}, [False, False, True]),
+        ({"key": "all"}, {}, [False, True, True]),
+        ({}, {"concurrency_key": "shop"}, [False, True, True]),
+    ],
+)
+async def test_cluster_merges_different_calls_only_if_told_to(client, stated, options, merged):
+    debounce = Debounce(delay=SECOND, **stated)
+    calls = [{"task": "index", "args": {"product": product}} for product in (7, 8, 7)]
+    jobs = [await client.create(payload=call, debounce=debounce, **options) for call in calls]
+    assert [job.merged for job in jobs] == merged
 
 
 def test_task_refuses_a_debounce_that_does_not_fit_its_function():
