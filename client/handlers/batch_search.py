@@ -7,13 +7,11 @@ that may have either cause is followed by probes: calls for one item, each after
     500 ✗   1 ✗   1 ✗   1 ✗   497 ✗           an outage: the last call's error is that of its jobs
 
 All probes may hit bad items. That costs the good ones an attempt, so where it would make them dead
-letters, the batch is halved to the end; see `Stakes`. With one attempt, only a large batch whose
-service turns every call away gets probes, and more of them.
+letters, only an error that is typical of an outage counts as one. Earlier attempts confirm that.
 """
 
 from __future__ import annotations
 
-from enum import IntEnum
 from random import Random
 from typing import Generic, NamedTuple, TypeVar
 
@@ -26,8 +24,6 @@ _FAILURES_WHILE_HALVING = 20
 """More failed calls in a row start the probes again. One bad item causes at most 11."""
 _LATER_PROBES = 10
 """Once the service has responded, many bad items are more likely than an outage."""
-_MAX_ALWAYS_HALVED = 50
-"""So many jobs with one attempt are always halved, which takes under a hundred calls."""
 
 
 class Diagnosis(NamedTuple):
@@ -38,18 +34,6 @@ class Diagnosis(NamedTuple):
     """The delay that the service or the function has asked for."""
     is_unavailable: bool = False
     """Whether the error is typical of an outage, as a failed connection is."""
-    is_turned_away: bool = False
-    """Whether the service has not even looked at the items, unlike after a timeout or a 500."""
-
-
-class Stakes(IntEnum):
-    """What a good item loses if bad ones are taken for an outage."""
-
-    AN_ATTEMPT = 0
-    LAST_ATTEMPT = 1
-    """Only errors that are typical of an outage count as one, which earlier attempts confirm."""
-    ONLY_ATTEMPT = 2
-    """A failure is an outage only if the service turns every call away."""
 
 
 class BatchSearch(Generic[T]):
@@ -66,9 +50,7 @@ class BatchSearch(Generic[T]):
         self._failures = 0
         self._tolerated = 0
         self._probes = _PROBES
-        self._stakes = Stakes.AN_ATTEMPT
-        self._halves_to_end = False
-        """Whether an outage is ruled out for jobs that have only one attempt."""
+        self._has_last_attempt = False
 
     def waiting(self) -> list[T]:
         """Return the jobs that wait, in order."""
@@ -80,18 +62,16 @@ class BatchSearch(Generic[T]):
         self._parts = []
         return jobs
 
-    def next_call(self, undecided: list[T], diagnosis: Diagnosis, stakes: Stakes) -> list[T]:
+    def next_call(
+        self, undecided: list[T], diagnosis: Diagnosis, has_last_attempt: bool
+    ) -> list[T]:
         """Take back the jobs that a call has left open, and return those of the next, if any."""
         middle = (len(undecided) + 1) // 2
         self._parts = [x for x in (undecided[:middle], undecided[middle:], *self._parts) if x]
-        # The stakes never fall, because the jobs that raised them may still be waiting.
-        if stakes is Stakes.ONLY_ATTEMPT and self._stakes < stakes:
-            self._probes = _LATER_PROBES
-            self._halves_to_end = len(undecided) <= _MAX_ALWAYS_HALVED
-        self._stakes = max(self._stakes, stakes)
-        # A timeout or a 500 may come from a bad item, so it does not prove an outage.
-        self._halves_to_end |= not diagnosis.is_turned_away
-        self._failures = self._failures + 1 if self._may_be_outage(diagnosis) else 0
+        # This stays set, because the job that has set it may still be waiting.
+        self._has_last_attempt |= has_last_attempt
+        is_outage = diagnosis.is_unavailable if self._has_last_attempt else diagnosis.may_be_down
+        self._failures = self._failures + 1 if is_outage else 0
         if not self._failures:
             # The service has responded. Halving down to a bad item fails several times in a row,
             # which must not be taken for an outage.
@@ -105,13 +85,6 @@ class BatchSearch(Generic[T]):
             return self._parts.pop(0) if self._parts else []
         self.pause_ms = min(_FIRST_PAUSE_MS << failed_probes, _MAX_PAUSE_MS)
         return self.take_all() if self.is_last_call else [self._take_probe(failed_probes)]
-
-    def _may_be_outage(self, diagnosis: Diagnosis) -> bool:
-        if self._stakes is Stakes.ONLY_ATTEMPT:
-            return not self._halves_to_end
-        if self._stakes is Stakes.LAST_ATTEMPT:
-            return diagnosis.is_unavailable
-        return diagnosis.may_be_down
 
     def _take_probe(self, number: int) -> T:
         """Each probe comes from another section, because bad items are often adjacent."""

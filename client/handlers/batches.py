@@ -3,6 +3,7 @@
 The call is handled like any delivery, with a context of its own, so middleware and timeouts apply
 to it as a whole. Its handler leaves the outcomes in that context's notes. If the call fails as a
 whole, its jobs have no outcome yet, and `batch_search` chooses further calls within the attempt.
+A job with only one attempt gets no further call, and fails with the error of its first.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from msgspec.structs import replace
 from timeball.client.definitions.headers import headers_in
 from timeball.client.definitions.sensitive import arguments_in, names_in
 from timeball.client.handlers import service_errors
-from timeball.client.handlers.batch_search import Diagnosis, Stakes
+from timeball.client.handlers.batch_search import Diagnosis
 from timeball.client.handlers.context import ExecutionContext, RetryLater
 from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
 from timeball.client.handlers.error_groups import is_only, leaves
@@ -26,8 +27,8 @@ from timeball.client.handlers.outcomes import (
     Failed,
     RemoteError,
     encode_result,
+    error_type_of,
     failed,
-    is_last_attempt,
     is_never_retried,
     is_non_retryable,
     original_error,
@@ -110,22 +111,15 @@ def diagnose(call: ExecutionContext, ended: object) -> Diagnosis:
     if call.must_stop or is_non_retryable(error) or _is_about_data(error):
         return Diagnosis()
     if service_errors.is_unavailable(error):
-        is_turned_away = service_errors.is_turned_away(error)
-        return Diagnosis(may_be_down=True, is_unavailable=True, is_turned_away=is_turned_away)
+        return Diagnosis(may_be_down=True, is_unavailable=True)
     return Diagnosis(may_be_down=not is_final)
-
-
-def stakes_of(jobs: list[ExecutionContext]) -> Stakes:
-    """Return the most that one of these jobs loses if its attempt fails."""
-    if any(job.max_attempts == 1 for job in jobs):
-        return Stakes.ONLY_ATTEMPT
-    return Stakes.LAST_ATTEMPT if any(map(is_last_attempt, jobs)) else Stakes.AN_ATTEMPT
 
 
 def snooze_if_told_to_wait(error: BaseException, job: ExecutionContext) -> BaseException:
     """Return a `Snooze` for a 429 with a delay, so that it uses no attempt; or else the error."""
     if (
         (delay_ms := requested_delay_ms(error))
+        and job.max_attempts > 1  # the function may have done some of the job's work
         and job.delivery.due_ms - job.delivery.nominal_ms < _MAX_THROTTLED_MS
         and all(map(service_errors.is_throttled, leaves(error)))
         # `RetryLater` is the task's own request, which is documented to use an attempt.
@@ -147,10 +141,19 @@ def _is_about_data(error: BaseException) -> bool:
     )
 
 
-def is_about_each(error: BaseException, call: ExecutionContext) -> bool:
-    """Return whether the error of a call is that of its jobs, so that halves would not help."""
+def failing_with(
+    error: BaseException, call: ExecutionContext, jobs: list[ExecutionContext]
+) -> list[ExecutionContext]:
+    """Return those of a call's jobs whose outcome is its error. The others get smaller calls."""
+    if len(jobs) == 1:
+        return jobs
     may_be_down, wait_ms, *_ = diagnose(call, error)
-    return wait_ms is not None or (may_be_down and call.notes[_LAST_CALL_NOTE])
+    if wait_ms is not None or (may_be_down and call.notes[_LAST_CALL_NOTE]):
+        return jobs  # halves would not help
+    # The function has not got a mixed batch. The name is compared, as a process sends only that.
+    if error_type_of(error) == MixedBatch.__name__:
+        return []
+    return [job for job in jobs if job.max_attempts == 1]
 
 
 def end_call(call: ExecutionContext, ended: object) -> Outcomes:
@@ -165,11 +168,12 @@ def end_call(call: ExecutionContext, ended: object) -> Outcomes:
     if isinstance(ended, BaseException):  # middleware may have undone what the function did
         outcomes = {token: x for token, x in outcomes.items() if isinstance(x, BaseException)}
     if len(outcomes) < len(jobs):
-        open_jobs = [job.token for job in jobs if job.token not in outcomes]
-        if not isinstance(ended, BaseException):  # middleware has returned in its place
-            outcomes |= dict.fromkeys(open_jobs, None if ended is None else encode_result(ended))
-        elif len(open_jobs) == 1 or is_about_each(ended, call):
-            outcomes |= dict.fromkeys(open_jobs, ended)
+        open_jobs = [job for job in jobs if job.token not in outcomes]
+        if isinstance(ended, BaseException):
+            outcomes |= {job.token: ended for job in failing_with(ended, call, open_jobs)}
+        else:  # middleware has returned in its place
+            result = None if ended is None else encode_result(ended)
+            outcomes |= {job.token: result for job in open_jobs}
     follow_ups = None if isinstance(ended, BaseException) else call.follow_ups
     for job in jobs:
         outcome = outcomes.get(job.delivery.token)

@@ -38,11 +38,13 @@ log = logging.getLogger("timeball.worker")
 
 CHECKPOINT_NOTE = "checkpoint"
 """Set in the worker if the handler's process has written a checkpoint."""
+IDLE_NOTE = "idle"
+"""Set in the worker while a durable run only waits; see `worker.idle_leases`."""
 MASKER_NOTE = "masker"
 OVERDUE_NOTE = "overdue"
 """Set once the job has missed its deadline. Its value is whether it may clean up."""
-STOP_RAISED_NOTE = "stop raised"
-"""Set once the handler has got `ExecutionCancelled` because its worker is stopping."""
+_INTERRUPTION_NOTE = "interruption raised"
+_RETURNED_NOTE = "returned"
 _FORFEITED_NOTE = "forfeited"
 _BAD_PROGRESS_NOTE = "bad progress"
 _MAX_WARNINGS = 10
@@ -87,7 +89,8 @@ class NonRetryable(Exception):
 class ExecutionCancelled(Exception):
     """The job was cancelled or the worker is stopping; see `ExecutionContext.raise_if_cancelled`.
 
-    If the handler lets it propagate, the execution is released and the attempt does not count.
+    The attempt does not succeed, even if the handler catches this. After a stop the job runs again
+    without using an attempt, unless it has only one.
     """
 
 
@@ -361,6 +364,30 @@ class _WorkerSide(HasDurable):
         is_seen = self._signal("lost")._was_seen or self._signal("interrupted")._was_seen
         return is_seen or _FORFEITED_NOTE in self.notes
 
+    def note_interruption(self) -> None:
+        """Record that an exception is raised in the handler to make it stop."""
+        self.notes[_INTERRUPTION_NOTE] = True
+
+    def check_return(self) -> None:
+        """Raise if the handler has caught its interruption, and so may have skipped work.
+
+        One that has found `stopping` set ends early on purpose. A check that has passed is final:
+        a later interruption reaches only hooks or middleware, when the work is done.
+        """
+        has_caught = _INTERRUPTION_NOTE in self.notes and _RETURNED_NOTE not in self.notes
+        if has_caught and not self._signal("stopping")._was_seen:
+            cast("ExecutionContext", self).raise_if_cancelled()
+        self.notes[_RETURNED_NOTE] = True
+
+    @property
+    def is_only_start(self) -> bool:
+        """Whether an interruption must fail this attempt, because the job has no other."""
+        if self.delivery.max_attempts > 1 or IDLE_NOTE in self.notes:  # no step is cut off
+            return False
+        # A cancelled job never does its work again. A release ends it, or begins its clean-up.
+        context = cast("ExecutionContext", self)
+        return not (context.cleaning_up or (self.must_stop and context.cancelled))
+
     def has_lapsed(self) -> bool:
         """Whether the lease is lost, but the outcome is still to be reported."""
         return self.loss is not None and not self.is_void()
@@ -456,7 +483,10 @@ class ExecutionContext(DurableMethods, _WorkerSide):
 
     @property
     def stopping(self) -> Signal:
-        """Set when the worker stops and its grace period is over."""
+        """Set when the worker stops and its grace period is over.
+
+        A handler that finds it set and returns has ended early on purpose, and succeeds.
+        """
         return self._signal("stopping")
 
     @property
@@ -643,11 +673,10 @@ class ExecutionContext(DurableMethods, _WorkerSide):
         if not self.must_stop:
             return
         if self.cancelled:
+            self.note_interruption()
             raise ExecutionCancelled("the job was cancelled")
-        if self.stopping:
-            # A plain task may catch this, skip steps and return.
-            # `DurableRun.check` then refuses the success.
-            self.notes[STOP_RAISED_NOTE] = True
+        if self._signal("stopping")._is_set:  # `is_set` would count as the handler's own check
+            self.note_interruption()
             raise ExecutionCancelled("the worker is stopping")
 
 

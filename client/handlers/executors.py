@@ -118,6 +118,8 @@ def call_plain(function: Handler, context: ExecutionContext) -> object:
         raise TypeError("the handler is a plain function that returned a coroutine: make it async")
     if context.durable is not None:
         context.durable.check()  # raises if it must not succeed, as when it has caught a suspension
+    if context.must_stop:
+        context.check_return()
     if context.follow_ups is not None:
         # If it has added some in an event loop of its own, their enqueue hooks are still to run.
         context.follow_ups.finish_blocking()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
@@ -69,24 +69,13 @@ def is_throttled(error: BaseException) -> bool:
 
 def is_unavailable(error: BaseException) -> bool:
     """Return whether an error comes from a failed connection, a failed login or a server error."""
-    return _comes_from(error, (401, *range(500, 600)), (ConnectionError, TimeoutError, gaierror))
-
-
-def is_turned_away(error: BaseException) -> bool:
-    """Like `is_unavailable`, without the errors that the content of a request often causes."""
-    # After a timeout or a 500, a batch whose jobs have only one attempt is halved to the end, so
-    # that good items do not die. Only after these errors may that search give up early.
-    return _comes_from(error, (401, 502, 503), (ConnectionError, gaierror))
-
-
-def _comes_from(error: BaseException, statuses: Container[int], kinds: tuple[type, ...]) -> bool:
     if isinstance(error, BaseExceptionGroup):
         # A member with another cause may be the fault of one item, so the group proves no outage.
-        return all(_comes_from(member, statuses, kinds) for member in error.exceptions)
+        return all(map(is_unavailable, error.exceptions))
     if (status := _http_response_of(error)[0]) is not None:
-        return status in statuses
+        return status == 401 or 500 <= status < 600
     for _ in range(_MAX_CAUSES):
-        if isinstance(error, kinds):
+        if isinstance(error, ConnectionError | TimeoutError | gaierror):
             return True
         error = error.__cause__ or error.__context__ or error  # requests raises without `from`
     return False

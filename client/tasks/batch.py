@@ -36,7 +36,7 @@ from timeball.client.handlers.batches import (
     MixedBatch,
     Outcomes,
     diagnose,
-    is_about_each,
+    failing_with,
     snooze_if_told_to_wait,
 )
 from timeball.client.handlers.context import CURRENT, MASKER_NOTE, ExecutionContext, mark_sensitive
@@ -69,9 +69,8 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 _REORDERED = (
-    "the batch function has reordered its list, but its results are assigned in the original "
-    "order, so a job may have another's result or error. Sort a copy, and return the results in "
-    "the original order"
+    "it has reordered its list, so nothing says which result is whose; sort a copy, and return the "
+    "results in the order in which the items came"
 )
 
 
@@ -163,12 +162,10 @@ class BatchTask(Task[[T], R]):
                 await hooks.after(outcomes, error)
             raise
         for job, result in zip(live, results, strict=True):
-            if job.follow_ups is not None and not isinstance(result, BaseException):
+            has_more = job.must_stop or job.follow_ups is not None
+            if has_more and not isinstance(result, BaseException):
                 try:
-                    if blocking:
-                        job.follow_ups.finish_blocking()
-                    else:
-                        await job.follow_ups.finish()
+                    await _finish(job, blocking)
                 except Exception as error:  # noqa: BLE001 (the other jobs must not run again)
                     outcomes[job.token] = error
                     continue
@@ -216,8 +213,10 @@ class BatchTask(Task[[T], R]):
                     await self._enter_hooks(stack, call, items[0], blocking)
                     returned = function() if blocking else await function()
                     results = _one_each(returned, len(jobs))
-                    if returned is not None and _is_reordered(given, items):
-                        call.warn(_REORDERED)
+                    call.check_return()  # after a generator has run, and before a hook commits
+                    # The results may follow either order, which matters unless they are the same.
+                    if _is_reordered(given, items) and any(x is not results[0] for x in results):
+                        return [ResultNotStored(_REORDERED)] * len(jobs)
                     return results
         except Snooze as snooze:
             call.notes[DIAGNOSIS_NOTE] = diagnose(call, snooze)
@@ -252,12 +251,22 @@ class BatchTask(Task[[T], R]):
 def _outcomes_of_error(
     error: BaseException, call: ExecutionContext, jobs: list[ExecutionContext]
 ) -> Outcomes:
-    """Return a call's error as the outcome of each job, if it is known to concern them all."""
+    """Return a call's error as the outcome of each job that gets no further call."""
     # Jobs without an outcome are tried again in smaller calls, which find the item to blame.
-    is_theirs = not call.must_stop and (len(jobs) == 1 or is_about_each(error, call))
-    if is_theirs and isinstance(error, Exception):
-        return {job.token: snooze_if_told_to_wait(error, job) for job in jobs}
-    return {}
+    if call.must_stop or not isinstance(error, Exception):
+        return {}
+    return {x.token: snooze_if_told_to_wait(error, x) for x in failing_with(error, call, jobs)}
+
+
+async def _finish(job: ExecutionContext, blocking: bool) -> None:
+    """Do what can still fail a job for which the function has returned a result."""
+    job.check_return()  # the function may have caught the cancellation of this one job
+    if job.follow_ups is None:
+        return
+    if blocking:
+        job.follow_ups.finish_blocking()
+    else:
+        await job.follow_ups.finish()
 
 
 class _JobHooks:

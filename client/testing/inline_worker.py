@@ -24,14 +24,7 @@ from timeball.client.durable.replay.cleanup import is_empty_cleanup
 from timeball.client.durable.run import DurableRun
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.batch_search import BatchSearch
-from timeball.client.handlers.batches import (
-    Outcomes,
-    begin_call,
-    call_delivery,
-    diagnose,
-    end_call,
-    stakes_of,
-)
+from timeball.client.handlers.batches import Outcomes, begin_call, call_delivery, diagnose, end_call
 from timeball.client.handlers.context import ExecutionContext, RetryLater, WorkerAccess
 from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
 from timeball.client.handlers.error_groups import is_only, unwrap_snooze
@@ -41,6 +34,7 @@ from timeball.client.handlers.outcomes import (
     encode_result,
     failed,
     is_final,
+    is_last_attempt,
     original_error,
 )
 from timeball.client.handlers.sqlalchemy_writes import observe_sqlalchemy
@@ -320,7 +314,8 @@ class InlineWorker:
             outcomes = end_call(call, ended)
             self._outcomes |= outcomes
             undecided = [job for job in part if job.token not in outcomes]
-            part = search.next_call(undecided, diagnose(call, ended), stakes_of(undecided))
+            has_last_attempt = any(map(is_last_attempt, undecided))
+            part = search.next_call(undecided, diagnose(call, ended), has_last_attempt)
 
     async def _call(
         self, context: ExecutionContext, blocking: bool

@@ -14,11 +14,11 @@ from contextvars import Context
 from datetime import timedelta
 
 from timeball.client.handlers.batch_search import BatchSearch
-from timeball.client.handlers.batches import begin_call, diagnose, end_call, stakes_of
+from timeball.client.handlers.batches import begin_call, diagnose, end_call
 from timeball.client.handlers.context import ExecutionCancelled
 from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
 from timeball.client.handlers.error_frames import free_later
-from timeball.client.handlers.outcomes import error_type_of
+from timeball.client.handlers.outcomes import error_type_of, is_last_attempt
 from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.messages import stored_size
 from timeball.client.store.references import places_in
@@ -134,8 +134,8 @@ class BatchCalls:
             kind = error_type_of(ended)
             log.info("%s: a call for %d jobs raised %s, so it is split", name, len(jobs), kind)
         self._pause_timeouts(undecided)
-        stakes = stakes_of([job.context for job in undecided])
-        following = call.search.next_call(undecided, diagnose(context, ended), stakes)
+        has_last_attempt = any(is_last_attempt(job.context) for job in undecided)
+        following = call.search.next_call(undecided, diagnose(context, ended), has_last_attempt)
         self._continue(call, following, decided)
 
     def _pass_on_interruption(self, call: BatchCall, ended: object, jobs: list[Lease]) -> None:

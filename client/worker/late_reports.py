@@ -13,7 +13,7 @@ from timeball.client.messages import Failure, Success
 from timeball.client.transport.http1 import ClientClosed
 from timeball.client.worker.lease import Lease, Outcome
 from timeball.client.worker.reporter import Reporter
-from timeball.client.worker.slots import is_released
+from timeball.client.worker.slots import is_interruption
 
 _NOTE = "late report"
 
@@ -26,13 +26,13 @@ def note_late_report(lease: Lease, outcome: Outcome, reporter: Reporter) -> None
         return
     if not isinstance(outcome, BaseException):
         context.notes[_NOTE] = reporter.success_of(lease, outcome)
-    # An error that the stop has caused must not use an attempt, so that job is released.
+    # After an error that the stop has caused, the job counts as interrupted.
     elif not _may_be_caused_by_stop(outcome, lease):
         context.notes[_NOTE] = reporter.failure_of(lease, outcome)
 
 
 def late_report(lease: Lease) -> Success | Failure | None:
-    """Return None if the handler still runs, or if its job has to be released."""
+    """Return None if the handler still runs, or if it was only interrupted."""
     report = lease.context.notes.get(_NOTE)
     return report if isinstance(report, Success | Failure) else None
 
@@ -40,7 +40,7 @@ def late_report(lease: Lease) -> Success | Failure | None:
 def _may_be_caused_by_stop(error: BaseException, lease: Lease) -> bool:
     """A stopped worker stores no checkpoints, and has closed its client."""
     return (
-        is_released(error, lease.context)
+        is_interruption(error, lease.context)
         or lease.context.durable is not None
         or any(isinstance(each, ClientClosed) for each in with_causes(error))
         # Python closes all pools when the main thread ends, which may have caused the error.

@@ -38,6 +38,10 @@ LOADING_NOTE: Final = "loading"
 """The note that a context has until its values have been loaded from the object store."""
 IMPORTING_NOTE: Final = "importing"
 """The note that a context has while its handler's process imports the code."""
+ONLY_START: Final = (
+    "the worker stopped before the task had finished, and the job has only one attempt; check what "
+    "the task has done before you retry it, and give workers a longer --drain"
+)
 IMPORT_MS: Final = 60_000
 """How long that may take for a job with a timeout, unless the timeout is longer."""
 _NOT_IMPORTED: Final = (
@@ -129,6 +133,11 @@ class Lease:
     @property
     def has_called_handler(self) -> bool:
         return self.started and LOADING_NOTE not in self.context.notes
+
+    @property
+    def may_be_released(self) -> bool:
+        """False if the job has only one attempt, and running it again could repeat its work."""
+        return not (self.has_called_handler and self.context.is_only_start)
 
     @property
     def release(self) -> Hold:

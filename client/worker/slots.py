@@ -4,7 +4,7 @@
                                                                ├ returned      complete
                                                                ├ raised        fail
                                                                ├ suspended     suspend
-                                                               ├ interrupted   release
+                                                               ├ interrupted   release, or fail
                                                                └ void          no outcome
 
 The fetcher calls `add`. `runner` calls the handlers, between `begin` and `end`, and then `finish`.
@@ -14,6 +14,8 @@ handler has ended, and does not wait for the report's commit.
 A lease has *lapsed* if it has only run out on this worker's clock. The cluster accepts its outcome
 until it leases the job again, so that is still reported. An outcome is *void* after a timeout, or
 if the cluster has refused the lease, or if the handler may have ended early because of the loss.
+
+One attempt is one start: a job that has only one is not released once its handler has begun.
 
 A `BatchCall` stands for the jobs of a batch, which share one call and one slot.
 """
@@ -27,18 +29,13 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from timeball.client.handlers.context import (
-    STOP_RAISED_NOTE,
-    ExecutionCancelled,
-    ExecutionContext,
-    WorkerAccess,
-)
+from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, WorkerAccess
 from timeball.client.handlers.error_frames import ERRORS_NOTE
 from timeball.client.handlers.error_groups import is_cancellation
 from timeball.client.handlers.run_hooks import has_called_failure_hooks
 from timeball.client.transport.scopes import clock_of
 from timeball.client.worker.heartbeats import LeaseKeeper
-from timeball.client.worker.lease import BatchCall, Lease, Outcome, Route
+from timeball.client.worker.lease import ONLY_START, BatchCall, Lease, Outcome, Route
 from timeball.client.worker.prefetch import PrefetchEstimator
 from timeball.client.worker.reporter import Reporter
 from timeball.client.worker.signals import is_caused_by_closed_pool, is_caused_by_exit
@@ -47,12 +44,6 @@ _ANNOUNCE_MS: Final = 25
 """The cluster counts `timeout_ms` of a reserved lease from its first heartbeat. If handlers are
 short, that heartbeat waits for the next multiple of this time, so that most need none, and the
 others share a request."""
-_CAUGHT_STOP: Final = (
-    "the task caught the ExecutionCancelled of a stopping worker and returned, so the job has "
-    "succeeded although its work may be incomplete. To have it run again, put "
-    "`except ExecutionCancelled: raise` before `except Exception`. To end it early on purpose, "
-    "check `run.stopping`"
-)
 
 
 class SlotEnvironment:
@@ -152,6 +143,7 @@ class Slots:
         if lease.task is not None and lease.cancellable:
             # A handler that swallows the cancellation and returns has not done all of its work.
             lease.context.forfeit()
+            lease.context.note_interruption()
             lease.task.cancel("the execution was interrupted")
         elif lease in self._awaiting_start:
             self._awaiting_start.remove(lease)
@@ -344,23 +336,24 @@ class Slots:
         elif is_void:
             env.lost(lease)
         elif not isinstance(outcome, BaseException):
-            if context.must_stop and STOP_RAISED_NOTE in context.notes:
-                context.warn(_CAUGHT_STOP)  # only a warning: it may have ended early on purpose
             env.reporter.complete(lease, outcome)
         elif context.suspending:
             env.reporter.suspend(lease)
-        elif is_released(outcome, context) and not has_called_failure_hooks(context):
-            # It was only interrupted. But once hooks have seen a failure, the attempt has to fail.
+        elif not is_interruption(outcome, context):
+            env.reporter.fail(lease, outcome)
+        elif not lease.may_be_released:
+            env.reporter.fail(lease, _explained(outcome))
+        elif has_called_failure_hooks(context):  # they must not announce a failure that is none
+            env.reporter.fail(lease, outcome)
+        else:
             env.reporter.release(lease)
             if env.needs_pool is not None and is_caused_by_closed_pool(outcome):
                 env.needs_pool(lease)
-        else:
-            env.reporter.fail(lease, outcome)
 
     def _is_void(self, lease: Lease, outcome: Outcome) -> bool:
         """Decide whether a lease that is lost or has lapsed has nothing to report."""
         context = lease.context
-        if isinstance(outcome, BaseException) and is_released(outcome, context):
+        if isinstance(outcome, BaseException) and is_interruption(outcome, context):
             context.forfeit()  # the handler has only obeyed the interrupt
         if context.is_void():
             return True
@@ -369,9 +362,16 @@ class Slots:
         return False
 
 
-def is_released(error: BaseException, context: ExecutionContext) -> bool:
-    """Whether a handler that raised this was only interrupted, so its attempt does not count."""
+def is_interruption(error: BaseException, context: ExecutionContext) -> bool:
+    """Whether a handler that raised this was only interrupted, and has no fault of its own."""
     return is_caused_by_exit(error) or (context.must_stop and is_cancellation(error))
+
+
+def _explained(interruption: BaseException) -> BaseException:
+    """Return the error of a job that an interruption makes a dead letter."""
+    if not is_cancellation(interruption):
+        return interruption
+    return ExecutionCancelled(ONLY_START).with_traceback(interruption.__traceback__)
 
 
 def needs_committed_start(lease: Lease) -> bool:

@@ -34,7 +34,7 @@ from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.messages import MAX_BATCH, Failure, Hold
 from timeball.client.runtime.log_thread import DeferringLogger
 from timeball.client.worker.hosting.health.probe import Report
-from timeball.client.worker.lease import Lease
+from timeball.client.worker.lease import ONLY_START, Lease
 
 log = DeferringLogger("timeball.worker")
 
@@ -53,21 +53,24 @@ class Abandoned(msgspec.Struct, frozen=True):
     """The worker's connection settings, with its API key. msgspec encodes no subclass of `str`."""
     timed_out: list[Hold]
     released: list[Hold]
+    failed: list[Hold] = []
+    """Those that were cut off in their only attempt."""
 
     def __repr__(self) -> str:
         """Leave out the key: error trackers send the variables of a traceback."""
-        return f"Abandoned(timed_out={self.timed_out}, released={self.released})"
+        holds = f"timed_out={self.timed_out}, released={self.released}, failed={self.failed}"
+        return f"Abandoned({holds})"
 
     @classmethod
     def of(cls, leases: Iterable[Lease], connection: ConnectionSettings) -> Abandoned:
         """Sort leases by their report. One that is lost has none, and any beyond a batch expire."""
-        # A timeout must count as a failed attempt. A job that was only cut off is released, and
-        # uses none.
-        errors = [(lease.id_and_token, lease.context.loss) for lease in leases][:MAX_BATCH]
+        jobs = list(dict.fromkeys(job for lease in leases for job in lease.leases()))[:MAX_BATCH]
+        cut_off = [job for job in jobs if job.context.loss is None]
         return cls(
-            {name: str(value) for name, value in connection.as_environment().items()},
-            [hold for hold, error in errors if isinstance(error, AttemptTimedOut)],
-            [hold for hold, error in errors if error is None],
+            access={name: str(value) for name, value in connection.as_environment().items()},
+            timed_out=[x.id_and_token for x in jobs if isinstance(x.context.loss, AttemptTimedOut)],
+            released=[job.id_and_token for job in cut_off if job.may_be_released],
+            failed=[job.id_and_token for job in cut_off if not job.may_be_released],
         )
 
     def report(self) -> None:
@@ -75,6 +78,10 @@ class Abandoned(msgspec.Struct, frozen=True):
         key = self.access[API_KEY_VARIABLE] or None
         ca_file = self.access[CA_FILE_VARIABLE] or None
         failures = [Failure(x.execution_id, x.token, timeout="stopped") for x in self.timed_out]
+        failures += [
+            Failure(x.execution_id, x.token, error_type="ExecutionCancelled", message=ONLY_START)
+            for x in self.failed
+        ]
         try:
             # The worker's code may have chosen another cluster than this process's environment
             # names.
@@ -86,7 +93,7 @@ class Abandoned(msgspec.Struct, frozen=True):
                 client.release(self.released)
                 client.fail(failures)
         except (TimeballError, ValueError) as error:
-            ids = ", ".join(each.execution_id for each in (*self.released, *self.timed_out))
+            ids = ", ".join(each.execution_id for each in (*self.released, *failures))
             log.warning(
                 "could not report abandoned jobs, so their leases expire (%s): %s", ids, error
             )

@@ -156,9 +156,9 @@ FEATURE_BUGS = (
     Mutant(
         "failed-call-fails-every-job",
         "A call that raises is repeated in halves.",
-        "client/handlers/batches.py::end_call",
-        "elif len(open_jobs) == 1 or is_about_each(ended, call):",
-        "else:",
+        "client/handlers/batches.py::failing_with",
+        "if len(jobs) == 1:",
+        "if True:",
     ),
     Mutant(
         "batch-mixes-keys",

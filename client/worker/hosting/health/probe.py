@@ -17,7 +17,7 @@ from timeball.client.worker.hosting.readiness import why_not_ready
 from timeball.client.worker.lease import Lease, Outcome
 from timeball.client.worker.session import Session
 from timeball.client.worker.shared import QueueOptions
-from timeball.client.worker.slots import is_released
+from timeball.client.worker.slots import is_interruption
 
 HEALTH_VARIABLE = "TIMEBALL_WORKER_HEALTH"
 BLOCKED_NOT_READY_S = 2.0
@@ -76,7 +76,7 @@ class Probe:
             name = "succeeded"
         elif lease.context.suspending:
             name = "suspended"
-        elif is_released(outcome, lease.context):
+        elif is_interruption(outcome, lease.context) and lease.may_be_released:
             name = "released"
         else:
             name = "failed" if is_final(outcome, lease.context) else "retried"

@@ -192,14 +192,14 @@ async def test_a_suspension_that_is_no_longer_kept_still_ends_a_series_of_lost_w
 
 
 @pytest.mark.parametrize("is_durable", [True, False])
-async def test_a_caught_stop_repeats_a_durable_step_and_else_leaves_a_warning(is_durable):
+async def test_task_that_catches_a_stop_goes_on_in_another_worker(is_durable):
     loop, stops = asyncio.get_running_loop(), []
 
     def work(item: int) -> int:
         run = current_execution()
         if item == 1 and not stops:
             stops.append(asyncio.run_coroutine_threadsafe(worker.stop(0), loop))
-            run.stopping.wait_in_thread()
+            run.interrupted.wait_in_thread()
         run.raise_if_cancelled()
         return item
 
@@ -217,6 +217,4 @@ async def test_a_caught_stop_repeats_a_durable_step_and_else_leaves_a_warning(is
         async with Worker(client, tasks=[careless]) as worker:
             await asyncio.sleep(1)
         async with Worker(client, tasks=[careless]):
-            assert await job.result() == ([0, 1, 2] if is_durable else [0])
-        warnings = (await client.execution(job.execution_id)).warnings
-    assert ["may be incomplete" in text for text in warnings] == ([] if is_durable else [True])
+            assert await job.result() == [0, 1, 2]

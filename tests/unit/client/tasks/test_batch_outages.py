@@ -90,9 +90,9 @@ async def test_outage_costs_five_calls_for_each_attempt(size, error):
     ],
 )
 async def test_bad_items_die_alone(size, bad, error):
-    service = Service(size, lambda items, _: error() if bad & set(items) else None, retry=ONCE)
+    service = Service(size, lambda items, _: error() if bad & set(items) else None, retry=TWICE)
     assert await service.run() == bad
-    assert len(service.calls) <= 21 * len(bad)
+    assert len(service.calls) <= 2 * 21 * len(bad)
 
 
 @pytest.mark.parametrize(
@@ -104,40 +104,31 @@ async def test_last_attempt_searches_on_if_the_errors_point_to_items(error):
     def error_for(items, _):
         return next((error(item) for item in items if item in bad), None)
 
-    service = Service(24, error_for, retry=ONCE)
+    service = Service(24, error_for, retry=TWICE)
     assert await service.run() == bad
 
 
-@pytest.mark.parametrize(
-    ("error", "attempts"),
-    [(Unknown, 1), (Unknown, 2), (ConnectionRefusedError, 1), (lambda: http_error(500), 1)],
-)
-async def test_no_good_item_dies_among_many_bad_ones(error, attempts):
+async def test_no_good_item_dies_among_many_bad_ones():
     bad = set(range(48)) - {5, 29, 46}
-    retry = Retry(max_attempts=attempts)
-    service = Service(48, lambda items, _: error() if bad & set(items) else None, retry=retry)
+    service = Service(48, lambda items, _: Unknown() if bad & set(items) else None, retry=TWICE)
     assert await service.run() == bad
-
-
-@pytest.mark.parametrize("error", [ConnectionRefusedError, lambda: http_error(503)])
-async def test_large_batch_with_one_attempt_makes_few_calls_to_a_service_that_is_down(error):
-    service = Service(200, lambda *_: error(), retry=ONCE)
-    assert len(await service.run()) == 200
-    assert service.calls == [200, *10 * [1], 190]
 
 
 @pytest.mark.parametrize(
-    ("good", "error"),
-    [
-        (range(0, 200, 2), ConnectionRefusedError),
-        ({3, *range(180, 200)}, ConnectionRefusedError),
-        ({77}, lambda: http_error(500)),
-    ],
+    "error", [ValueError, Unknown, ConnectionRefusedError, lambda: http_error(429, 60)]
 )
-async def test_large_batch_with_one_attempt_keeps_its_good_items(good, error):
-    bad = set(range(200)) - set(good)
-    service = Service(200, lambda items, _: error() if bad & set(items) else None, retry=ONCE)
-    assert await service.run() == bad
+async def test_jobs_with_one_attempt_get_one_call(error):
+    service = Service(8, lambda items, _: error() if 7 in items else None, retry=ONCE)
+    assert (await service.run(), service.calls) == (set(range(8)), [8])
+
+
+async def test_only_the_jobs_with_further_attempts_are_halved():
+    service = Service(8, lambda items, _: ValueError() if 7 in items else None, retry=TWICE)
+    async with VirtualCluster(tasks=service.app) as cluster:
+        await service.task.with_options(retry=ONCE).aenqueue_many(service.items[:4])
+        await service.task.aenqueue_many(service.items[4:])
+        await cluster.run_until_idle()
+    assert (service.calls[:2], service.stored) == ([8, 2], [4, 5, 6])
 
 
 def caused(error, cause):
@@ -169,7 +160,7 @@ async def test_item_that_is_not_retried_dies_alone_beside_a_429():
 
 @pytest.mark.parametrize("size", [1, 9])
 async def test_being_told_to_wait_uses_no_attempt(size):
-    service = Service(size, lambda _, call: http_error(429, 60) if call < 4 else None, retry=ONCE)
+    service = Service(size, lambda _, call: http_error(429, 60) if call < 4 else None, retry=TWICE)
     assert not await service.run()
     assert (service.calls, service.pauses) == (4 * [size], 3 * [60])
 
@@ -180,7 +171,7 @@ def test_inline_429_snoozes_without_the_failure_hook(size, is_raised):
     app, failures = App("shop"), []
     app.on_failure(failures.append)
 
-    @app.batch(size=3, retry=ONCE)
+    @app.batch(size=3, retry=TWICE)
     def store(numbers: list[int]) -> list[Exception | None]:
         if is_raised:
             raise http_error(429, 60)
@@ -193,11 +184,11 @@ def test_inline_429_snoozes_without_the_failure_hook(size, is_raised):
 
 
 async def test_endless_429_uses_attempts_after_twelve_hours():
-    service = Service(2, lambda *_: http_error(429, 7 * 3_600), retry=ONCE)
+    service = Service(2, lambda *_: http_error(429, 7 * 3_600), retry=TWICE)
     with RecordingCluster(service.app, raise_errors=False) as cluster:
         await service.task.aenqueue_many(service.items)
         await cluster.arun_until_idle()
-    assert service.calls == [2, 2, 2]
+    assert service.calls == [2, 2, 2, 2]
 
 
 @pytest.mark.parametrize("own", [NonRetryable, lambda: RetryLater(SECOND)])
@@ -267,12 +258,13 @@ def test_inline_outage_calls_the_failure_hook_of_each_job():
 
 
 async def test_process_tells_an_outage_from_bad_items():
+    halved = batches.in_process.with_options(retry=TWICE)
     async with VirtualCluster(tasks=batches.app, patience_s=60) as cluster:
         for word, sizes in ("down", "11155555"), ("invalid", "11111111"):
-            jobs = await batches.in_process.with_options(retry=TWICE).aenqueue_many([(word,)] * 8)
+            jobs = await halved.aenqueue_many([(word,)] * 8)
             await cluster.run_until_idle()
             views = [await cluster.client().execution(job.id) for job in jobs]
             assert "".join(sorted(view.attempts[0].message for view in views)) == sizes
-        jobs = await batches.in_process.aenqueue_many([("throttled",)] * 9)
+        jobs = await halved.aenqueue_many([("throttled",)] * 9)
         await cluster.advance(seconds=1)
         assert {await job.state() for job in jobs} == {"suspended"}

@@ -32,6 +32,9 @@ from timeball.client.testing import ImmediateCluster, RecordingCluster, VirtualC
 
 SECOND = timedelta(seconds=1)
 ONCE = Retry(max_attempts=1)
+HALVED = Retry(max_attempts=2, non_retryable_errors=("ValueError",))
+"""A failed call is halved, and its bad item is not retried."""
+FINAL_CRASH = Retry(max_attempts=2, non_retryable_errors=("ValueError", "ProcessDied"))
 
 
 @dataclass
@@ -137,7 +140,7 @@ async def test_each_job_has_its_own_result_error_and_retries(app, is_async):
 
 
 async def test_a_call_that_raises_fails_only_the_item_to_blame(app, calls):
-    double = doubler(app, calls, retry=ONCE, timeout=timedelta(milliseconds=250))
+    double = doubler(app, calls, retry=HALVED, timeout=timedelta(milliseconds=250))
     async with VirtualCluster(tasks=app) as cluster:
         jobs = await double.aenqueue_many(each([1, 2, -1, 3, 4, 5, 6, 7]))
         assert await outcomes(jobs) == [2, 4, "ValueError", 6, 8, 10, 12, 14]
@@ -147,7 +150,7 @@ async def test_a_call_that_raises_fails_only_the_item_to_blame(app, calls):
 
 
 async def test_a_call_that_times_out_fails_only_the_item_to_blame(app, calls):
-    double = doubler(app, calls, size=9, retry=ONCE, timeout=5 * SECOND)
+    double = doubler(app, calls, size=9, retry=Retry(max_attempts=2), timeout=5 * SECOND)
     failures = []
     double.on_failure(lambda run: failures.append(run.arguments["numbers"]))
     async with VirtualCluster(tasks=app):
@@ -158,24 +161,25 @@ async def test_a_call_that_times_out_fails_only_the_item_to_blame(app, calls):
 
 
 async def test_an_item_that_kills_its_workers_is_the_only_dead_letter(app, calls):
-    double = doubler(app, calls, size=16, retry=ONCE)
+    double = doubler(app, calls, size=16, retry=Retry(max_attempts=2))
     async with VirtualCluster() as cluster:
         client, sizes = cluster.client(), []
         jobs = await double.aenqueue_many(each(range(16)))
         while claimed := (await client.claim(worker="w", batches=True, wait_ms=30_000)).executions:
             if any(one.payload["args"]["numbers"] == 5 for one in claimed):
                 sizes.append(len(claimed))
-                assert len(sizes) <= 3
+                assert len(sizes) <= 4
             else:
                 await client.complete([Success(x.execution_id, x.token) for x in claimed])
         states = [(await client.execution(job.id)).state for job in jobs]
-    assert (sizes[0], len(sizes), sizes[-1]) == (16, 3, 1)
+    assert (sizes[0], len(sizes), sizes[-1]) == (16, 4, 1)
     assert states == 5 * ["succeeded"] + ["dead"] + 10 * ["succeeded"]
 
 
 async def test_a_process_that_crashes_fails_only_the_item_to_blame():
     async with VirtualCluster(tasks=batches.app) as cluster:
-        jobs = await batches.in_process.aenqueue_many(each(["crash", "a", "b", "bad"]))
+        halved = batches.in_process.with_options(retry=FINAL_CRASH)
+        jobs = await halved.aenqueue_many(each(["crash", "a", "b", "bad"]))
         assert await outcomes(jobs) == ["ProcessDied", ("A", 1), ("B", 2), "ValueError"]
         assert (await cluster.client().execution(jobs[2].id)).warnings == ("first",)
 
@@ -210,7 +214,7 @@ async def test_cancelling_a_job_stops_its_call_only_if_it_is_the_last(app, calls
 
 
 async def test_a_stopping_worker_releases_the_jobs_of_a_call(app, calls):
-    double = doubler(app, calls, size=4, retry=ONCE)
+    double = doubler(app, calls, size=4)
     async with VirtualCluster() as cluster:
         async with Worker(cluster.client(), tasks=app):
             jobs = await double.aenqueue_many(each([-2, 1, -1, 2]))
@@ -337,7 +341,7 @@ async def test_batch_jobs_are_children_steps_and_have_follow_ups(app, calls):
 async def test_halved_call_adds_each_follow_up_once(app, calls):
     double = doubler(app, calls)
 
-    @app.batch(size=4, retry=ONCE)
+    @app.batch(size=4, retry=HALVED)
     async def announce(numbers: list[int]) -> None:
         for job, number in zip(current_execution().batch, numbers, strict=True):
             job.follow_up(double.step(number))
@@ -358,7 +362,7 @@ async def test_follow_up_that_a_hook_refuses_fails_only_its_job(app, calls):
         if job.arguments["numbers"] == 1:
             raise ValueError("refused")
 
-    @app.batch(size=3, retry=ONCE)
+    @app.batch(size=3, retry=HALVED)
     async def announce(numbers: list[int]) -> None:
         calls.append(numbers)
         for job, number in zip(current_execution().batch, numbers, strict=True):
@@ -601,7 +605,7 @@ async def test_middleware_wraps_each_call_and_hooks_each_job(calls):
         return await call_next(context)
 
     app, seen, hooks = App("shop", middleware=[middleware]), [], Counter()
-    double = doubler(app, calls, size=2, retry=ONCE)
+    double = doubler(app, calls, size=2, retry=HALVED)
     for kind in ("before_run", "after_run", "on_failure", "on_retry"):
         getattr(app, kind)(lambda run, kind=kind: hooks.update([(kind, run.arguments["numbers"])]))
     async with VirtualCluster(tasks=app) as cluster:
@@ -623,7 +627,7 @@ async def test_a_worker_without_batches_gets_no_more_jobs_than_it_asks_for(app, 
 
 
 def test_inline_clusters_run_what_is_due_as_batches(app, calls):
-    double = doubler(app, calls, size=3, retry=ONCE)
+    double = doubler(app, calls, size=3, retry=HALVED)
     with ImmediateCluster(tasks=app):
         assert double.enqueue(1).result() == 2
         with pytest.raises(ValueError, match="negative"):
@@ -637,24 +641,26 @@ def test_inline_clusters_run_what_is_due_as_batches(app, calls):
 
 
 @pytest.mark.parametrize(
-    ("body", "warns"),
+    ("body", "fails"),
     [
         (lambda texts: texts.sort() or [text.upper() for text in texts], True),
         (lambda texts: texts.reverse() or map(str.upper, texts), True),
         (lambda texts: texts.sort(), False),  # no job has a result
+        (lambda texts: texts.sort() or [None] * 3, False),
         (lambda texts: [texts.pop(0).upper() for _ in range(3)], False),
         (lambda texts: texts.__setitem__(0, "B") or texts, False),
     ],
 )
-def test_results_of_a_list_that_was_reordered_in_place_have_a_warning(app, body, warns):
+def test_results_of_a_list_that_was_reordered_in_place_are_refused(app, body, fails):
     @app.batch(size=3)
     def shout(texts: list[str]) -> list[str] | None:
         return body(texts)
 
-    with ImmediateCluster() as cluster:
+    with ImmediateCluster(raise_errors=False) as cluster:
         for job in shout.enqueue_many(each("bca")):
-            stored = cluster.client().execution(job.id).warnings
-            assert ["reordered its list" in text for text in stored] == [True] * warns
+            (attempt,) = cluster.client().execution(job.id).attempts
+            assert ("reordered its list" in attempt.message) == fails
+            assert job.state() == ("dead" if fails else "succeeded")
 
 
 def test_plain_function_cannot_call_the_async_hold_limit(app):
