@@ -20,6 +20,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
+from http import HTTPStatus
 from itertools import chain, count
 from typing import Any, TypeAlias, TypeVar
 
@@ -63,6 +64,8 @@ _FUNCTION: ContextVar[tuple[StreamWriter | None, _Function | None]] = ContextVar
 )
 """The function that is running in this context, and the writer of its lease."""
 _TRIES = count()
+MAY_DROP: ContextVar[bool] = ContextVar("timeball_may_drop", default=False)
+"""Set around a write that only previews a stored value, so that full streams need not fail it."""
 
 
 class StreamWriter:
@@ -130,6 +133,8 @@ class StreamWriter:
         self._waiters: deque[tuple[int, Future[None]]] = deque()
         self._error: BaseException | None = None
         self._is_closed = False
+        self._previews: set[str] = set()
+        """The streams that were last written with `MAY_DROP`."""
 
     @property
     def is_flushed(self) -> bool:
@@ -179,6 +184,10 @@ class StreamWriter:
                 raise self._error
             if self._is_closed or (function is None and self._decision.has_ended):
                 raise CheckpointError("a stream was written after its handler had ended")
+            if MAY_DROP.get():
+                self._previews.add(stream)
+            else:
+                self._previews.discard(stream)
             if function is None:
                 self._write_own(stream, packed)
             # A thread may outlast its failed call. Its items must not join those of the next try.
@@ -392,10 +401,12 @@ class StreamWriter:
             unsent.popleft()
             self._sent += 1
         head = self._context.execution_id, self._context.token, messages.STREAMS_CHECKPOINT
-        self._writer.start(CheckpointWrite(*head, append=batch)).add_done_callback(self._settled)
+        may_drop = all(item.stream in self._previews for item in batch.items)
+        sent = self._writer.start(CheckpointWrite(*head, append=batch))
+        sent.add_done_callback(partial(self._settled, may_drop))
 
-    def _settled(self, sent: Future[CheckpointResult]) -> None:
-        error = self._error_of(sent)
+    def _settled(self, may_drop: bool, sent: Future[CheckpointResult]) -> None:
+        error = self._error_of(sent, may_drop)
         if isinstance(error, LeaseLost):
             self._context.lose(error)
         elif isinstance(error, CheckpointError):
@@ -407,13 +418,15 @@ class StreamWriter:
             self._send()
             self._wake()
 
-    def _error_of(self, sent: Future[CheckpointResult]) -> BaseException | None:
+    def _error_of(self, sent: Future[CheckpointResult], may_drop: bool) -> BaseException | None:
         if sent.cancelled():
             return ExecutionCancelled("the worker has stopped")
         if isinstance(error := sent.exception(), InvalidRequest | Conflict):
             return CheckpointError(f"the cluster has refused a stream's items: {error}")
         if error is not None or (result := sent.result()).verdict in ("accepted", "duplicate"):
             return error
+        if may_drop and result.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+            return None
         why = result.problem.detail if result.problem else result.verdict
         if result.verdict == "refused":
             return CheckpointError(f"the cluster has refused a stream's items: {why}")

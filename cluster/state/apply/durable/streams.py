@@ -3,8 +3,8 @@
 A checkpoint or a suspension keeps the items before it. The next lease removes all later ones,
 because its run writes them again. If the execution ends first, they stay.
 
-A limit never fails an execution or runs it again. The items from before a restart or snooze make
-way, and if that is not enough, the new ones are dropped.
+At a limit, the items from before a restart or snooze make way. If that is not enough, the new ones
+are dropped. The API reports that to the worker, which decides whether the job fails.
 
 A parent has a copy of each stream that a child shares with it, among its own items. While the
 parent waits for the child, the entry that changes such a stream changes the copy too.

@@ -28,8 +28,10 @@ from timeball.client import (
     current_execution,
     task,
 )
+from timeball.client.durable.record.streams import MAY_DROP
 from timeball.client.messages import MAX_PAYLOAD_BYTES, STORED_KEY, STORED_MARK, STORED_SIZE_KEY
 from timeball.client.testing import ImmediateCluster, RecordingCluster, VirtualCluster
+from timeball.client.transport.scopes import ContextValue
 from timeball.cluster.state.apply.durable import overdraft
 from timeball.cluster.state.schema.operations import SetBudget
 from timeball.cluster.state.schema.settings import Budget
@@ -319,7 +321,7 @@ async def test_a_function_that_goes_on_writing_does_not_change_the_outcome():
 
 
 @pytest.mark.parametrize("how", ["names", "bytes", "bytes at once"])
-async def test_full_streams_fail_their_readers_but_not_the_task(how):
+async def test_full_streams_fail_the_job_and_their_readers(how):
     async def speak() -> str:
         await emit("first")
         for number in range(150 if how == "names" else 20):
@@ -337,19 +339,34 @@ async def test_full_streams_fail_their_readers_but_not_the_task(how):
 
     async with VirtualCluster(tasks=[writer]) as cluster:
         job = await writer.submit(cluster.client())
-        assert await job.result() == "paid for"
-        assert "later items are dropped" in (await cluster.client().execution(job.id)).warnings[0]
+        with pytest.raises(TaskFailed, match="streams are full"):
+            await job.result()
         items = aiter(job.stream("out"))
         assert await anext(items) == "first"
         with pytest.raises(TooLarge, match="at most 100 streams"):
             await anext(items)
 
 
+@pytest.mark.parametrize("is_preview", [False, True])
+async def test_a_task_that_has_lost_items_succeeds_only_if_they_were_a_preview(is_preview):
+    @task
+    async def export() -> None:
+        with contextlib.suppress(CheckpointError), ContextValue(MAY_DROP, is_preview):
+            for _ in range(10):
+                await emit(LARGE)
+
+    async with VirtualCluster(tasks=[export]) as cluster:
+        job = await export.submit(cluster.client())
+        with contextlib.suppress(TaskFailed):
+            await job.result()
+        assert await job.state() == ("succeeded" if is_preview else "dead")
+
+
 async def test_the_next_attempt_has_room_again():
     async def body(_, is_first):
-        await emit(*[LARGE] * 9 if is_first else "a", fail=is_first)
+        await emit(*[LARGE] * 8, fail=is_first)
 
-    assert await follow(body) == [*[LARGE] * 8, Discard(0), "a"]
+    assert await follow(body) == [*[LARGE] * 8, Discard(0), *[LARGE] * 8]
 
 
 @pytest.mark.parametrize("how", ["restart", "snooze"])
@@ -486,7 +503,7 @@ async def test_a_full_queue_starts_no_further_streaming_job_beside_the_running_o
     assert beside[8:] == [0] * 4
 
 
-async def test_without_memory_in_the_cluster_items_are_dropped_and_no_function_runs_again(
+async def test_without_memory_in_the_cluster_the_job_fails_and_no_function_runs_again(
     monkeypatch,
 ):
     monkeypatch.setattr(overdraft, "OVERDRAFT_BYTES", 200_000)
@@ -507,7 +524,9 @@ async def test_without_memory_in_the_cluster_items_are_dropped_and_no_function_r
         assert await anext(reader) == LARGE
         with pytest.raises(TooLarge, match="no memory"):
             _ = [item async for item in reader]
-        assert (await job.result(), len(runs)) == ("paid for", 1)
+        with pytest.raises(TaskFailed, match="the cluster's memory"):
+            await job.result()
+        assert len(runs) == 1
 
 
 async def test_many_small_streams_leave_room_for_other_queues(monkeypatch):
