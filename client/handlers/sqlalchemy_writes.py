@@ -41,7 +41,7 @@ def observe_sqlalchemy() -> bool:
 
 
 # The block is a checkpoint's function. A wait rolls its uncommitted writes back, and the replay
-# skips the function, so `durable/record/uncommitted.py` warns that they are lost.
+# skips the function, so `durable/record/uncommitted.py` fails such a step.
 class SqlAlchemyWrites:
     """The writes of one block, which begins with the constructor and ends with `close`.
 

@@ -116,14 +116,17 @@ def test_call_inside_the_applications_own_transaction_is_refused(bank):
     assert bank.balance() == 500
 
 
-def test_write_beside_the_transactions_connection_is_warned_of(bank):
+def test_write_beside_the_transactions_connection_fails_the_job(bank):
     @bank.jobs.task
     def withdraw() -> None:
         current_execution().sync.transaction("debit", bank.db.engine, bank.debit, 100)
 
-    _, [warning] = finish(withdraw)
-    assert "'debit' has left uncommitted writes" in warning
-    assert "such as db.session" in warning
+    with (
+        ImmediateCluster(),
+        pytest.raises(CheckpointError, match=r"uncommitted.*such as db\.session"),
+    ):
+        withdraw.enqueue()
+    assert bank.balance() == 500
 
 
 async def test_async_scoped_session_commits_and_is_removed(url_of, timeball_immediate):

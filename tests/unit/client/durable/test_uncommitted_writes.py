@@ -3,11 +3,12 @@
 import asyncio
 import subprocess
 import sys
+from contextlib import suppress
 
 import pytest
 
-from support.tasks.replays import started
-from timeball.client import current_execution, task
+from support.tasks.replays import HOUR, started
+from timeball.client import TaskFailed, current_execution, task
 
 sqlalchemy = pytest.importorskip("sqlalchemy")
 orm = pytest.importorskip("sqlalchemy.orm")
@@ -64,47 +65,51 @@ def session(tmp_path):
     engine.dispose()
 
 
-async def warnings_of(*functions):
+async def error_of_task(body):
+    async with started(body) as execution:
+        try:
+            await execution.result()
+        except TaskFailed as error:
+            assert not [one async for one in execution.client.checkpoints(execution.job.id)]
+            return str(error)
+        return ""
+
+
+async def error_of(*functions):
     def pay() -> None:
         for function in functions:
             function()
 
-    async with started(lambda run: run.checkpoint("pay", pay)) as execution:
-        await execution.result()
-        return (await execution.view()).warnings
+    async def body(run):
+        with suppress(Exception):  # catching it does not help
+            await run.checkpoint("pay", pay)
+        await run.sleep("wait", HOUR)
+
+    return await error_of_task(body)
 
 
 @pytest.mark.parametrize("write", WRITES)
-async def test_uncommitted_write_of_a_checkpoint_is_warned_of(session, write):
-    (warning,) = await warnings_of(lambda: WRITES[write](session))
-    assert warning.startswith("checkpoint 'pay' has left uncommitted writes")
+async def test_uncommitted_write_of_a_checkpoint_fails_the_job(session, write):
+    assert "'pay' has left uncommitted writes" in await error_of(lambda: WRITES[write](session))
 
 
 @pytest.mark.parametrize("write", WRITES)
-async def test_committed_write_and_a_later_read_cause_no_warning(session, write):
+async def test_committed_write_and_a_later_read_cause_no_failure(session, write):
     read = sqlalchemy.select(Order)
-    assert not await warnings_of(
+    assert not await error_of(
         lambda: WRITES[write](session), session.commit, lambda: session.scalars(read).all()
     )
 
 
 async def test_the_watch_does_not_intercept_queries(session):
     """In SQLAlchemy 2.0, any such listener makes `yield_per` with `selectinload` raise."""
-    await warnings_of()
+    await error_of()
     assert not session.dispatch.do_orm_execute
-
-
-async def warnings_of_task(body):
-    async with started(body) as execution:
-        await execution.result()
-        return (await execution.view()).warnings or ()
 
 
 @pytest.mark.parametrize("is_plain", [False, True])
 @pytest.mark.parametrize("has_committed", [False, True])
-async def test_change_of_an_object_that_was_loaded_earlier_is_warned_of(
-    session, has_committed, is_plain
-):
+async def test_change_of_an_object_that_was_loaded_earlier_fails(session, has_committed, is_plain):
     def load():
         order = session.get_one(Order, 1)
         if has_committed:
@@ -116,11 +121,10 @@ async def test_change_of_an_object_that_was_loaded_earlier_is_warned_of(
         current_execution().sync.checkpoint("pay", load())
 
     body = plain if is_plain else lambda run: run.checkpoint("pay", load())
-    (warning,) = await warnings_of_task(body)
-    assert warning.startswith("checkpoint 'pay' has left uncommitted writes")
+    assert "'pay' has left uncommitted writes" in await error_of_task(body)
 
 
-async def test_changes_outside_the_function_cause_no_warning(session):
+async def test_changes_outside_the_function_cause_no_failure(session):
     async def body(run):
         order = session.get_one(Order, 1)
 
@@ -130,18 +134,18 @@ async def test_changes_outside_the_function_cause_no_warning(session):
         await asyncio.gather(run.checkpoint("wait", asyncio.sleep, 1), change())
         await run.checkpoint("look", lambda: order.state)
 
-    assert not await warnings_of_task(body)
+    assert not await error_of_task(body)
 
 
-@pytest.mark.parametrize(("level", "count"), [("SERIALIZABLE", 1), ("AUTOCOMMIT", 0)])
-async def test_write_on_a_connection_is_warned_of_unless_it_commits_itself(session, level, count):
+@pytest.mark.parametrize(("level", "fails"), [("SERIALIZABLE", True), ("AUTOCOMMIT", False)])
+async def test_write_on_a_connection_fails_unless_it_commits_itself(session, level, fails):
     with session.bind.connect().execution_options(isolation_level=level) as connection:
-        assert len(await warnings_of(lambda: connection.exec_driver_sql(PAY)) or ()) == count
+        assert bool(await error_of(lambda: connection.exec_driver_sql(PAY))) == fails
 
 
-async def test_commit_inside_the_transaction_of_a_test_causes_no_warning(session):
+async def test_commit_inside_the_transaction_of_a_test_causes_no_failure(session):
     with session.bind.begin() as connection, orm.Session(connection) as inner:
-        assert not await warnings_of(lambda: flush(inner), inner.commit)
+        assert not await error_of(lambda: flush(inner), inner.commit)
 
 
 FIRST_CHECKPOINT = """
