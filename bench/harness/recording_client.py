@@ -134,11 +134,15 @@ class RecordingClient(Client):
         *,
         from_checkpoint: str | None = None,
         drop_messages: bool = False,
+        keep_messages: bool = False,
     ) -> list[messages.Replayed]:
         """Replay dead executions and record the results."""
         sent_us = self.recorder.clock_us()
         answers = await super().replay(
-            execution_ids, from_checkpoint=from_checkpoint, drop_messages=drop_messages
+            execution_ids,
+            from_checkpoint=from_checkpoint,
+            drop_messages=drop_messages,
+            keep_messages=keep_messages,
         )
         for answer in answers:
             self.recorder.record(

@@ -32,6 +32,8 @@ class Replay(Request, frozen=True, omit_defaults=True):
     from_checkpoint: CheckpointName | None = None
     drop_messages: bool = False
     """With `from_checkpoint`: the messages that those checkpoints received do not come again."""
+    keep_messages: bool = False
+    """With `from_checkpoint`: they come again, although the steps before them run again."""
 
 
 class Replayed(Answer, frozen=True, omit_defaults=True):

@@ -318,9 +318,12 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
         except RowRefused:  # it counts as dead
             return False
 
-    async def _continue(self, drop_messages: bool, **options: object) -> Self:
-        if drop_messages:  # a replay recognises a stored call by its keywords, so add no default
+    async def _continue(self, drop_messages: bool, keep_messages: bool, **options: object) -> Self:
+        # A replay recognises a stored call by its keywords, so add no default.
+        if drop_messages:
             options["drop_messages"] = True
+        if keep_messages:
+            options["keep_messages"] = True
         client, execution_id = await self._locate()
         created = await invoke(client, "continue_execution", execution_id, **options)
         return self.of(created, vars(self)["read"], client)
@@ -476,12 +479,17 @@ class SyncTaskJob(_BoundJob, SyncAsking, Generic[T_co], frozen=True):
         *,
         version: str | None = None,
         drop_messages: bool = False,
+        keep_messages: bool = False,
     ) -> Self:
         """Continue this ended job as a new one, from its end or from a checkpoint that runs again.
 
         Return the handle of the new job; see `Client.continue_execution`.
         """
-        return run_sync(self._continue(drop_messages, from_checkpoint=checkpoint, version=version))
+        return run_sync(
+            self._continue(
+                drop_messages, keep_messages, from_checkpoint=checkpoint, version=version
+            )
+        )
 
     def pause(self, *, reason: str = "") -> bool:
         """Hold the job until `resume`. Return False if it has ended or is cancelled.
@@ -600,9 +608,12 @@ class TaskJob(_BoundJob, Asking, Generic[T_co], frozen=True):
         *,
         version: str | None = None,
         drop_messages: bool = False,
+        keep_messages: bool = False,
     ) -> Self:
         """Like `SyncTaskJob.continue_from`."""
-        return await self._continue(drop_messages, from_checkpoint=checkpoint, version=version)
+        return await self._continue(
+            drop_messages, keep_messages, from_checkpoint=checkpoint, version=version
+        )
 
     async def pause(self, *, reason: str = "") -> bool:
         """Like `SyncTaskJob.pause`."""

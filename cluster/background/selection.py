@@ -146,6 +146,8 @@ class Selection:
             and machine.workflows.has_lost(match.execution)
         ):
             return obstacles.WORKFLOW_GONE
+        if not reason and self.request.kind == RETRY and machine.continuation_of(match.execution):
+            return obstacles.CONTINUED
         if not reason and self.request.kind == MOVE and self._is_ordered(match.execution.job):
             return obstacles.QUEUE_KEY  # it could overtake the jobs of its key that stay
         return reason

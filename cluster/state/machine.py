@@ -53,7 +53,10 @@ from timeball.cluster.state.apply.durable import (
 )
 from timeball.cluster.state.apply.durable.tables import annotate
 from timeball.cluster.state.apply.durable_operations import checkpoints, children, suspension
-from timeball.cluster.state.apply.durable_operations.send_or_start import send_or_start
+from timeball.cluster.state.apply.durable_operations.send_or_start import (
+    pass_on_unread,
+    send_or_start,
+)
 from timeball.cluster.state.apply.retention import frees_needed_room, trim
 from timeball.cluster.state.apply.workflows import agenda, follow_ups, graphs, lifecycle, scheduled
 from timeball.cluster.state.archived import continuations
@@ -410,6 +413,8 @@ class StateMachine(StateReader):
         previous = store.applied_index
         store.begin_entry(index, entry.log_time_ms)
         results = [_RULES[type(operation)](store, operation) for operation in entry.operations]
+        if store.durable.left_over:
+            pass_on_unread(store)  # before any later work takes the entry's job ids
         assert store.job_ids_left >= 0, "the entry needs more job ids than it has"
         # The rest is the work that operations leave behind. The state has no timer, so it happens
         # here, and large work is spread over entries. For a plain job, only `trim` is called.

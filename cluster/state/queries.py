@@ -16,6 +16,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 from mypy_extensions import mypyc_attr
 
+from timeball.cluster.state.apply.durable import continued
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey
 from timeball.cluster.state.model.counts import ConfiguredQueue, QueueCounts
 from timeball.cluster.state.model.dead_reasons import matches_reason
@@ -310,6 +311,11 @@ class StateReader:
     def executions_of(self, job: Job) -> Sequence[Execution]:
         """Return a job's stored executions by nominal time."""
         return self._store.executions_of(job)
+
+    def continuation_of(self, ended: Execution) -> int:
+        """Return the id of the latest job that has continued an execution, or 0."""
+        original = ended.job.id, ended.nominal_ms
+        return continued.continuation_of(self._store.keys, self._store.log_time_ms, original)
 
     def key_of(self, job: Job) -> IdempotencyKey | None:
         """Return a job's idempotency key; None if it has none or no longer holds it."""

@@ -229,6 +229,7 @@ def end_sleep(cli: CliContext, /, execution_id: str, name: str | None) -> None:
 @click.argument("execution_id")
 @option("--from-checkpoint", "Run this checkpoint and all later ones again.")
 @flag("--drop-messages", "With --from-checkpoint: do not deliver their messages again.")
+@flag("--keep-messages", "With --from-checkpoint: deliver their messages again.")
 @option("--version", "For a pinned task, the version that runs the new job. Default: the same.")
 @with_client
 def continue_execution(cli: CliContext, /, execution_id: str, **options: Any) -> None:

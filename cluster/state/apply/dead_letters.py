@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.apply.durable import replays, successors, tables
+from timeball.cluster.state.apply.durable import continued, replays, successors, tables
 from timeball.cluster.state.apply.executions import reschedule
 from timeball.cluster.state.apply.retention import delete_dead
 from timeball.cluster.state.model.events import EventKind
@@ -45,6 +45,8 @@ def _replay(store: Store, letter: tuple[int, int, int], operation: Replay) -> It
     # A step is retried through its workflow, which must reopen the steps that depend on it.
     if job_id in store.workflows.steps_by_job:
         return ItemResult.IN_WORKFLOW
+    if continued.is_continued(store, execution):
+        return ItemResult.CONTINUED
     return replay_dead(store, execution, operation.from_checkpoint, operation.drop_messages)
 
 

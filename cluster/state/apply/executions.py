@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.apply import notification_counts, reactions, run_definitions
-from timeball.cluster.state.apply.durable import endings, idle, replies, tables, waiters
+from timeball.cluster.state.apply.durable import endings, idle, replies, successors, tables, waiters
 from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.durable import ExecutionTable
@@ -189,8 +189,10 @@ def finish(
     """Move an execution to a terminal state, and complete its job if nothing remains."""
     job = execution.job
     counts = store.queues[job.queue]
-    if execution.table is not None:  # it may be paused
+    if execution.table is not None:  # it may be paused, or have unread messages
         tables.end_pause(store, execution)
+        if target is _SUCCEEDED:
+            successors.leave_unread(store, execution)
     if store.deadlines.times:
         store.deadlines.discard(execution)
     if execution.cancel_requested and target is _SUCCEEDED and execution.reason in OVERDUE_REASONS:

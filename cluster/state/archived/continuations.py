@@ -9,13 +9,15 @@ from __future__ import annotations
 import msgspec
 
 from timeball.cluster.state.apply import budget, jobs
-from timeball.cluster.state.apply.durable import waiters
+from timeball.cluster.state.apply.durable import continued, waiters
 from timeball.cluster.state.apply.durable_operations import children
 from timeball.cluster.state.archived.dead_letters import resume_children, take_staged
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.model.sizes import new_job_bytes
+from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.durable import TableRecord
+from timeball.cluster.state.schema.feature_levels import REFUSED_REPEATS
 from timeball.cluster.state.schema.operations import ContinueExecution
 from timeball.cluster.state.schema.results import ChangeStatus, Continued
 from timeball.cluster.state.snapshot.dead_letter import Family, decode_family
@@ -28,6 +30,9 @@ def continue_execution(store: Store, operation: ContinueExecution) -> Continued:
     encoded = take_staged(store, operation.table)
     # Another request has staged its own record since, so the leader must stage this one again.
     if not encoded:
+        return Continued(ChangeStatus.OUTDATED)
+    original = operation.original if store.level >= REFUSED_REPEATS else None
+    if original is not None and _has_run_again(store, original, operation.earlier):
         return Continued(ChangeStatus.OUTDATED)
     family = Family(encoded, []) if operation.moved is None else decode_family(encoded)
     try:
@@ -56,6 +61,8 @@ def continue_execution(store: Store, operation: ContinueExecution) -> Continued:
         if refusal is not None:
             return Continued(refusal)
     execution = jobs.create_accepted(store, new)
+    if original is not None:
+        continued.remember(store, original, execution)
     # A job that expires before it is due has ended already.
     if execution.state is ExecutionState.SCHEDULED:
         table.rewind(store.log_time_ms)  # `repair-time` does not reach the archive
@@ -64,3 +71,11 @@ def continue_execution(store: Store, operation: ContinueExecution) -> Continued:
         waiters.wait_again(store, execution)
         store.recharge(execution)
     return Continued(ChangeStatus.CHANGED, execution.job.id, execution.nominal_ms)
+
+
+def _has_run_again(store: Store, original: tuple[int, int], earlier: int) -> bool:
+    """Whether the original was retried or continued since the leader read it."""
+    execution = store.execution(*original)
+    if execution is not None and execution.state not in TERMINAL:
+        return True
+    return continued.continuation_of(store.keys, store.log_time_ms, original) != earlier

@@ -11,7 +11,8 @@ from timeball.cluster.state.indexes.key_holders import KeyHolders
 from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.schema.api_keys import Scope
-from timeball.cluster.state.schema.durable import Activity, CheckpointKind
+from timeball.cluster.state.schema.definitions import NewJob
+from timeball.cluster.state.schema.durable import Activity, CheckpointKind, Message
 from timeball.cluster.state.schema.requests import AwaitedReply, awaited_by
 
 
@@ -56,6 +57,8 @@ class DurableIndex:
         """Only within one entry."""
         self.stopped: list[tuple[Execution, Execution, Scope]] = []
         """Only within one entry: (parent, child, `replay_scope`) for each child to resume."""
+        self.left_over: list[tuple[NewJob, list[Message]]] = []
+        """Only within one entry: the next job of a key, and the unread messages that it gets."""
         self.keys = KeyHolders()
         self.returning: dict[Execution, None] = {}
         """The leased executions whose activity is `RETURNING`."""

@@ -208,9 +208,10 @@ class ExecutionTable:
         record = self.stored()
         if record.streams is not None and not record.streams.shared:
             record = replace(record, streams=astuple(record.streams)[:-1])
-        generation, checkpoints, *rest = astuple(record)
+        generation, checkpoints, messages, *rest = astuple(record)
+        messages = [one if one.by_key else astuple(one)[:-1] for one in messages]
         checkpoints = [_stored_checkpoint(one) for one in checkpoints]
-        fields = (generation, checkpoints, *rest)
+        fields = (generation, checkpoints, messages, *rest)
         if any(fields[_LEVEL_13_FIELDS:]):
             return fields if any(fields[_LEVEL_14_FIELDS:]) else fields[:_LEVEL_14_FIELDS]
         if self.activity or self.continues:
@@ -449,10 +450,13 @@ class ExecutionTable:
         if not of_name:
             del self._mailbox[name]
 
-    def count_received(self, names: set[str]) -> int:
-        """Count the messages that these checkpoints received."""
-        named = [one for one in self.checkpoints.values() if one.name in names]
-        return len([one for one in named if one.message_id])
+    def take_messages_by_key(self) -> list[Message]:
+        """Remove and return the unread messages that were sent by key. Their ids stay."""
+        taken = [one for one in self.messages if one.by_key]
+        left = [one for one in self.messages if not one.by_key]
+        past_ids = (*self._past_message_ids, *[one.id for one in taken])[-PAST_MESSAGE_IDS:]
+        self._fill(list(self.checkpoints.values()), left, past_ids)
+        return taken
 
     def drop(self, names: set[str], drop_messages: bool = False) -> None:
         """Remove checkpoints. The messages that they received return to the mailbox's front.

@@ -187,6 +187,8 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     id: str
     value: bytes
     sent_ms: int
+    by_key: bool = False
+    """`SendOrStart` has sent it, from level 23 on, so the key's next job may get it."""
 
 
 class SentRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):

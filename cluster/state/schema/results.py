@@ -53,6 +53,8 @@ class ItemResult(enum.IntEnum):
     """
     WORKFLOW_GONE = 14
     """Replay: the execution is a schedule's run whose workflow has left memory."""
+    CONTINUED = 15
+    """Replay: another job has continued the execution."""
 
 
 class CancelStatus(enum.IntEnum):

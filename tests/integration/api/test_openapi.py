@@ -79,7 +79,7 @@ OWN_RULES = (
     *("expires_at", "if-match", "before", "finished_after", "finished_before", "step_ms", "when"),
     *("workflow", "debounce", "filter", "to_queue", "force", "args", "remove", "q", "arg", "text"),
     *("raft", "http", "at", "at_after", "at_before", "versions", "forward_ids", "ids"),
-    *("execution_id", "value", r"limits\.state", "on_end", "drop_messages"),
+    *("execution_id", "value", r"limits\.state", "on_end", "drop_messages", "keep_messages"),
 )
 """Fields with rules beyond their schema: what it admits may still be refused for these. (`if-match`
 has a pattern, which Schemathesis does not heed at boundaries.)"""

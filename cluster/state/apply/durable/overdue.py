@@ -1,6 +1,6 @@
 """Lets a child or a step that has run out of time resume with its parent or its workflow.
 
-It has missed its deadline, or has expired between two attempts.
+It has missed its deadline, or has expired between two attempts. A cancelled child resumes too.
 A new job would repeat its steps with new keys. So it first becomes a dead
 letter, and is then replayed like any other. So are the descendants that were cancelled with it.
 """

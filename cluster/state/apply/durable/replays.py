@@ -23,6 +23,7 @@ from timeball.cluster.state.model.transitions import STOPPED, TERMINAL
 from timeball.cluster.state.schema.api_keys import in_scope
 from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.state.schema.durable import (
+    CHILD_CANCELLED,
     CHILD_RESULT_TOO_LARGE,
     CHILD_UNKNOWN,
     OWN_PREFIX,
@@ -30,7 +31,11 @@ from timeball.cluster.state.schema.durable import (
     CheckpointStatus,
     Parent,
 )
-from timeball.cluster.state.schema.feature_levels import RESUMED_OVERDUE, RETRIED_OVERDUE
+from timeball.cluster.state.schema.feature_levels import (
+    REFUSED_REPEATS,
+    RESUMED_OVERDUE,
+    RETRIED_OVERDUE,
+)
 from timeball.cluster.state.schema.results import ItemResult
 from timeball.cluster.state.store import Store
 
@@ -159,11 +164,14 @@ def _retry_failures(store: Store, parent: Execution, reopen: Reopen) -> list[Exe
 
 
 def _takes_up_stopped(store: Store, child: Execution, failed: Checkpoint) -> bool:
-    """Prepare a child that was told to stop for lack of time. Return whether its call keeps it."""
+    """Prepare a child that was told to stop. Return whether its call keeps it."""
     # The call has the child's first failure if the child has since been retried on its own.
     was_stopped = overdue.was_stopped(failed) or (
         store.level >= RETRIED_OVERDUE and child.missed_deadline
     )
+    # A new child would repeat the steps of one that an operator has cancelled.
+    if store.level >= REFUSED_REPEATS and failed.error is not None:
+        was_stopped |= failed.error.error_type == CHILD_CANCELLED
     if store.level < RESUMED_OVERDUE or child.table is None or not was_stopped:
         return False
     if overdue.can_resume(store.level, store.log_time_ms, child):

@@ -16,6 +16,7 @@ from timeball.cluster.state.indexes.idempotency_keys import (
 from timeball.cluster.state.model.records import AT_INSTANT, Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.definitions import KeyRule, NewJob
 from timeball.cluster.state.schema.durable import (
     FOREVER_MS,
     Checkpoint,
@@ -79,6 +80,37 @@ def begin(store: Store, successor: Execution) -> None:
         table.expiry_from_ms = successor.due_ms
     if starts_deadline:
         tables.start_deadline(store, successor)
+
+
+def leave_unread(store: Store, execution: Execution) -> None:
+    """Set aside for the key's next job what `send_or_start` has sent to one that now succeeds.
+
+    That job is a copy of this one. `send_or_start.pass_on_unread` creates it in the same entry.
+    """
+    table = tables.table_of(store, execution)
+    job = execution.job
+    unread = [one for one in table.messages if one.by_key]
+    key = store.keys.kept(job.id)
+    if not unread or key is None or 0 < job.options.expires_ms <= store.log_time_ms:
+        return
+    # A task that never receives these messages would otherwise be started for ever.
+    has_received = len(table.message_ids) > table.unread
+    if not has_received and all(one.sent_ms <= job.created_ms for one in unread):
+        return
+    copy = NewJob(
+        queue=job.queue,
+        payload=job.payload,
+        priority=job.priority,
+        partition_key=job.partition_key,
+        retry=job.retry,
+        timeout_ms=job.timeout_ms,
+        idempotency_key=job.idempotency_key,
+        fingerprint=key.fingerprint.to_bytes(8),
+        options=job.options,
+        key_rule=KeyRule(within_queue=isinstance(key.name, tuple), until_ended=True),
+    )
+    store.durable.left_over.append((copy, table.take_messages_by_key()))
+    store.recharge(execution)
 
 
 def give_key_back(store: Store, ended: Execution) -> None:

@@ -301,13 +301,13 @@ def _received(receive: Checkpoint, message: Message) -> Checkpoint:
     return replace(receive, status=status, value=message.value, message_id=message.id)
 
 
-def send_message(store: Store, operation: SendMessage) -> Written:
+def send_message(store: Store, operation: SendMessage, *, by_key: bool = False) -> Written:
     """Give a message to the oldest receive that waits for it, or keep it for a later one."""
     request_id = operation.request_id
     # The message id is known only to one execution, and a retry may resolve to another.
     if request_id and find_receipt(store, request_id) is not None:
         return Written(WriteStatus.DUPLICATE)
-    written = _send(store, operation)
+    written = _send(store, operation, by_key)
     if written.status is WriteStatus.STORED:
         keep_receipt(store, request_id, operation.job, operation.nominal_ms)
     return written
@@ -327,7 +327,7 @@ def refusal_of_message(message: Message) -> Written | None:
     return Written(WriteStatus.TOO_LARGE) if len(message.value) > durable.MAX_VALUE_BYTES else None
 
 
-def _send(store: Store, operation: SendMessage) -> Written:
+def _send(store: Store, operation: SendMessage, by_key: bool) -> Written:
     execution = store.execution_to_change(operation.job, operation.nominal_ms)
     if execution is None:
         return Written(WriteStatus.UNKNOWN)
@@ -339,7 +339,13 @@ def _send(store: Store, operation: SendMessage) -> Written:
         return Written(WriteStatus.FINISHED)
     if execution.job.options.workflow is not None:
         return Written(WriteStatus.INVALID)
-    message = Message(operation.name, operation.message_id, operation.value, store.log_time_ms)
+    message = Message(
+        name=operation.name,
+        id=operation.message_id,
+        value=operation.value,
+        sent_ms=store.log_time_ms,
+        by_key=by_key,
+    )
     if (refusal := refusal_of_message(message)) is not None:
         return refusal
     if (receive := _receiver(store, execution, table, message)) is not None:

@@ -3,6 +3,8 @@
 A job that has closed its inbox, or is being cancelled, would not read the message. It passes the
 key to a successor, which gets the message at once and begins when that job has ended. So the jobs
 of a key never overlap, and no sender has to wait.
+
+A job that returns without closing its inbox passes its unread messages on to the key's next job.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from timeball.cluster.state.model.sizes import new_job_bytes
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.definitions import NewJob
 from timeball.cluster.state.schema.durable import Message, WriteStatus
+from timeball.cluster.state.schema.feature_levels import PASSED_MESSAGES
 from timeball.cluster.state.schema.operations import SendMessage, SendOrStart
 from timeball.cluster.state.schema.results import Written
 from timeball.cluster.state.store import Store
@@ -35,7 +38,14 @@ def send_or_start(store: Store, operation: SendOrStart) -> Created | Written:
     if receipt_id and (recorded := find_receipt(store, receipt_id)) is not None:
         job_id, nominal_ms = msgspec.msgpack.decode(recorded.verdict)
         return Created(CreateStatus.DUPLICATE, job_id, nominal_ms)
-    message = Message(operation.name, operation.message_id, operation.value, store.log_time_ms)
+    pass_on_unread(store)  # those messages were sent before this one
+    message = Message(
+        name=operation.name,
+        id=operation.message_id,
+        value=operation.value,
+        sent_ms=store.log_time_ms,
+        by_key=store.level >= PASSED_MESSAGES,
+    )
     if (refusal := checkpoints.refusal_of_message(message)) is not None:
         return refusal
     if not _is_valid(store, operation.job):
@@ -44,6 +54,23 @@ def send_or_start(store: Store, operation: SendOrStart) -> Created | Written:
     if isinstance(result, Created) and result.status in _ACCEPTED:
         checkpoints.keep_receipt(store, receipt_id, result.job, result.nominal_ms)
     return result
+
+
+def pass_on_unread(store: Store) -> None:
+    """Create the jobs that `successors.leave_unread` has prepared.
+
+    No limit refuses one, because it takes the place of a job that has just ended.
+    """
+    left_over = store.durable.left_over
+    store.durable.left_over = []
+    for new, unread in left_over:
+        # An enqueue in the same entry may have taken the key already.
+        if successors.held_key(store, new.queue, new.idempotency_key, jobs.name_of_key(new)):
+            new = msgspec.structs.replace(new, idempotency_key="", key_rule=None)
+        execution = jobs.create_accepted(store, new)
+        for message in unread:
+            tables.table_of(store, execution).add_message(message)
+        store.recharge(execution)
 
 
 def _is_valid(store: Store, new: NewJob) -> bool:
@@ -70,7 +97,7 @@ def _deliver(store: Store, operation: SendOrStart, message: Message) -> Created 
     if holder.cancel_requested or (table is not None and table.is_closed):
         return _start(store, operation.job, message, holder)
     send = SendMessage(job.id, holder.nominal_ms, message.name, message.id, message.value)
-    written = checkpoints.send_message(store, send)
+    written = checkpoints.send_message(store, send, by_key=message.by_key)
     if written.status is not WriteStatus.STORED:
         return written
     if key.window_ms != UNTIL_ENDED and key.job == job.id and jobs.can_hold_keys(store, 1):

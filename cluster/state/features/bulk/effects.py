@@ -26,6 +26,7 @@ _NOT_REPLAYED: Final = {
     ItemResult.ACCEPTED: "",
     ItemResult.IN_WORKFLOW: obstacles.WORKFLOW_STEP,
     ItemResult.WORKFLOW_GONE: obstacles.WORKFLOW_GONE,
+    ItemResult.CONTINUED: obstacles.CONTINUED,
     ItemResult.JOB_CANCELLED: obstacles.JOB_CANCELLED,
     ItemResult.EXPIRED: obstacles.EXPIRED,
     ItemResult.KEY_TAKEN: obstacles.KEY_TAKEN,

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import re
 from collections import Counter
 from typing import TYPE_CHECKING
 
 from support.sim.checks.tasks import FAILED, Step, expected_result
-from timeball.client import JobFailed, current_execution
+from timeball.client import Conflict, JobFailed, current_execution
 from timeball.client.errors import NotFound, OutcomeUnknown, Overloaded, StorageFull, Unavailable
 
 if TYPE_CHECKING:
@@ -19,6 +20,18 @@ RELATED_STEPS = ("wait for", "patch")
 PAUSE_S = 1.5
 """The mean time between two continuations."""
 _TEMPORARY = (Overloaded, OutcomeUnknown, StorageFull, Unavailable)
+
+
+@contextlib.contextmanager
+def _unless_it_repeats():
+    """Ignore only the refusals of a continuation that would repeat or skip a step."""
+    try:
+        yield
+    except Conflict as error:
+        if not re.search(
+            "already continued|has cleaned up|cannot resume|which .*resumes", str(error)
+        ):
+            raise
 
 
 class RelatedRuns:
@@ -83,8 +96,10 @@ class RelatedRuns:
             values = checker.last_values[original]
             name = rng.choice([None, rng.choice(values or [None])])
             self._requests[original] += 1
-            with contextlib.suppress(*_TEMPORARY, NotFound):
-                created = await client.continue_execution(original, from_checkpoint=name)
+            with contextlib.suppress(*_TEMPORARY, NotFound), _unless_it_repeats():
+                created = await client.continue_execution(
+                    original, from_checkpoint=name, keep_messages=name is not None
+                )
                 self.programs[created.execution_id] = self.programs[original]
                 kept = values[: values.index(name)] if name else values
                 self._expected[created.execution_id] = kept

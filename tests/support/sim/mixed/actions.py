@@ -233,7 +233,10 @@ class Operator:
         self._checker.runs[run.current_id].is_rewound = True
         name = self._checkpoint_of(run)
         drops = name is not None and self._sometimes()
-        await self._client.replay([run.id], from_checkpoint=name, drop_messages=drops)
+        keeps = name is not None and not drops
+        await self._client.replay(
+            [run.id], from_checkpoint=name, drop_messages=drops, keep_messages=keeps
+        )
 
     async def act_purge(self) -> None:
         await self._client.purge([self._dead().id])
@@ -245,8 +248,9 @@ class Operator:
         run = self._ended()
         name = self._checkpoint_of(run) if self._sometimes() else None
         drops = name is not None and self._sometimes()
+        keeps = name is not None and not drops
         created = await self._client.continue_execution(
-            run.id, from_checkpoint=name, drop_messages=drops
+            run.id, from_checkpoint=name, drop_messages=drops, keep_messages=keeps
         )
         self._checker.acknowledged(created)
 

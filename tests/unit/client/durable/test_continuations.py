@@ -130,18 +130,17 @@ async def test_a_succeeded_run_repeats_its_steps_from_a_checkpoint_with_new_keys
         assert not done
 
 
-async def test_a_cancelled_run_goes_on_without_its_cleanup_and_with_a_warning():
+async def test_a_cancelled_run_goes_on_without_its_cleanup():
     async with ordered(is_approved=False) as (_, job):
         await job.cancel()
         await died(job)
-        continued = await job.continue_from()
-        assert "has cleaned up ('refund')" in continued.warnings[0]
+        continued = await job.continue_from("refund")
         await asyncio.sleep(10)
         await continued.cancel()
         await asyncio.sleep(10)
         assert done == ["refund"]
         assert len(set(keys)) == len(keys)
-        again = await job.continue_from()
+        again = await job.continue_from("refund")
         await again.send_message("approval", "bob")
         assert await again.result() == "ship for bob"
 
@@ -167,14 +166,13 @@ async def test_cancelling_the_new_job_leaves_the_children_of_the_original():
         assert done == ["invoice", "label"]
 
 
-async def test_a_child_that_has_died_is_created_again_with_a_warning():
+async def test_a_child_that_has_died_resumes():
     broken.add("label")
     async with ordered() as (_, job):
         await died(job)
         continued = await job.continue_from()
-        assert "replay that child before" in continued.warnings[0]
         await continued.result()
-        assert done == ["wrap", "label", "ship"]
+        assert done == ["label", "ship"]
 
 
 async def test_continuing_a_run_of_an_edited_schedule_keeps_its_arguments():
@@ -292,7 +290,8 @@ async def test_a_run_continues_from_a_time_limit_with_a_new_one(limit):
 
         with pytest.raises(Conflict, match="name the first checkpoint inside the block"):
             await continued.continue_from(limit)
-        assert await (await continued.continue_from("remind")).result() == "ann"
+        again = await continued.continue_from("remind", keep_messages=True)
+        assert await again.result() == "ann"
 
 
 @pytest.mark.parametrize("is_async", [False, True])

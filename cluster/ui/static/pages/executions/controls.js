@@ -115,13 +115,16 @@ export function replayFromDialog(id, name, shown = name) {
     },
     html`<p>
       This discards that checkpoint and all later ones. Their steps run again, with new idempotency
-      keys, and their messages come again unless you drop them. It cannot be undone.
-    </p>${dropMessagesBox()}`,
+      keys. It cannot be undone.
+    </p>${messageChoice()}`,
   );
 }
 
-function dropMessagesBox() {
-  return checkbox("Drop the messages that those steps have received", "drop_messages");
+function messageChoice() {
+  return [
+    checkbox("Drop the messages that those steps have received", "drop_messages"),
+    checkbox("Deliver those messages again", "keep_messages"),
+  ];
 }
 
 /**
@@ -129,7 +132,11 @@ function dropMessagesBox() {
  * @param {Record<string, string>} values
  */
 function rewindTo(checkpoint, values) {
-  return { from_checkpoint: checkpoint, drop_messages: values.drop_messages ? true : undefined };
+  return {
+    from_checkpoint: checkpoint,
+    drop_messages: values.drop_messages ? true : undefined,
+    keep_messages: values.keep_messages ? true : undefined,
+  };
 }
 
 /**
@@ -152,7 +159,7 @@ export function continueDialog({ execution_id: id, pinned_to }, name, shown = na
       This submits a new job with ${name ? "the checkpoints before that one" : "these checkpoints"},
       except those of a clean-up. The other steps run again. This execution stays as it is.
     </p>`,
-    name && dropMessagesBox(),
+    name && messageChoice(),
     pinned_to && field("Version", "version", pinned_to, { required: true }),
   ]);
 }

@@ -151,6 +151,25 @@ async def test_a_repeated_request_creates_one_job_also_after_a_failover(history_
 
 
 @virtual
+async def test_a_continued_letter_is_not_retried_from_the_archive_or_in_bulk(history_nodes):
+    nodes = history_nodes()
+    client = await nodes.ready()
+    (dead,) = await nodes.run(error="Declined")
+    await client.continue_execution(dead)
+    await nodes.finish()
+    await archive(nodes, dead)
+    preview = await client.preview_bulk("retry", queue="mail")
+    action = await client.wait_for_bulk((await client.start_bulk("retry", queue="mail")).bulk_id)
+    for counts in (preview, action):
+        assert [(one.reason, one.count) for one in counts.left_alone] == [("continued", 1)]
+    assert "another job has continued it" in (await client.replay([dead]))[0].refusal
+    twin = StateMachine()
+    twin.load((await state_of(nodes)).dump())
+    assert twin.keys.windowed == 1
+    check_sizes(await state_of(nodes))
+
+
+@virtual
 async def test_a_continuation_is_new_work_for_a_full_queue(history_nodes):
     nodes = history_nodes()
     client = await nodes.ready()
