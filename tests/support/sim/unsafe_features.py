@@ -164,7 +164,7 @@ FEATURE_BUGS = (
         "batch-mixes-keys",
         "The jobs of a call have one value of `per`.",
         "client/tasks/batch.py::BatchTask._with_key",
-        "batch.wait_ms, key)",
+        "batch.wait_ms, key=key)",
         "batch.wait_ms)",
     ),
     Mutant(

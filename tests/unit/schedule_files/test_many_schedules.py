@@ -106,7 +106,9 @@ def test_backlog_counts_only_what_is_due(cluster, monkeypatch, examined):
     monkeypatch.setattr(backlog, "MAX_EXAMINED", examined)
     client = cluster.client()
     put_many(client, 20, queue="users")
-    client.create_many([NewJob("mail")] * 4 + [NewJob("mail", schedule=messages.After(HOUR))])
+    client.create_many(
+        [NewJob("mail")] * 4 + [NewJob("mail", schedule=messages.After(delay_ms=HOUR))]
+    )
     cluster.advance(seconds=12)
     totals = [client.statistics(queue=queue).series[0].total for queue in (None, "mail", "users")]
     assert [(each.waiting, each.scheduled) for each in totals] == [(4, 25), (4, 5), (0, 20)]

@@ -3,6 +3,7 @@
 import pytest
 
 from timeball.client import NewJob, OutcomeUnknown
+from timeball.client.api.refused_jobs import with_refusals
 from timeball.client.testing import VirtualCluster
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply
@@ -39,7 +40,8 @@ async def test_the_original_of_a_partly_refused_batch_creates_nothing(size, queu
         client = cluster.client()
         await client.update_queue("b", max_bytes=1)
         deliver = delay_next_request(client)
-        results = await client.create_many([NewJob(queue=x, payload="x" * size) for x in queues])
+        jobs = [NewJob(queue=x, payload="x" * size) for x in queues]
+        results = await with_refusals(client.create_many(jobs))
         assert [one.status == "refused" for one in results] == [x == "b" for x in queues]
         await client.update_queue("b", max_bytes=10_000_000)
         await deliver()

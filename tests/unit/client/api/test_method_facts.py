@@ -3,6 +3,7 @@
 import inspect
 import re
 from contextlib import closing
+from datetime import timedelta
 
 import msgspec
 import pytest
@@ -40,7 +41,7 @@ ARGUMENTS = {
     "declarations": messages.TaskDeclarations(()),
     "check": messages.DeclarationsCheck(),
     "request": messages.ScheduleApply(),
-    "until": 60_000,
+    "until": timedelta(minutes=1),
     "wait_ms": 60_000,
 }
 

@@ -66,7 +66,9 @@ def sender_without_arguments(version):
     return send
 
 
-@pytest.mark.parametrize("options", [{}, {"delay": SECOND}, {"debounce": Debounce(delay=SECOND)}])
+@pytest.mark.parametrize(
+    "options", [{}, {"delay": SECOND}, {"debounce": Debounce(delay=SECOND, key="all")}]
+)
 async def test_two_apps_with_one_task_name_run_only_their_own_jobs(cluster, options):
     blog, crm = (sender(app).with_options(**options) for app in ("blog", "crm"))
     async with worker(cluster, blog), worker(cluster, crm):

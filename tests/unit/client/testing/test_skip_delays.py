@@ -29,7 +29,7 @@ def test_delayed_job_runs_before_its_enqueue_returns(timeball_immediate, kind):
     options = {
         "delay": {"delay": HOUR},
         "run_at": {"run_at": began + HOUR},
-        "debounce": {"debounce": Debounce(delay=HOUR)},
+        "debounce": {"debounce": Debounce(delay=HOUR, key="all")},
         "expiry": {"delay": HOUR, "expires_after": HOUR, "deadline": HOUR},
         "key": {"delay": HOUR, "concurrency_key": "ann", "hold_key": True},
     }

@@ -59,7 +59,7 @@ def draw(rng, period, now_ms):
             interval_ms=interval, anchor=now_ms + rng.randrange(-span, span // 3), **options
         ),
         lambda: Every(interval_ms=interval, immediately=True, **options),
-        lambda: Every(DAY, time_zone="Europe/Berlin", **options),
+        lambda: Every(interval_ms=DAY, time_zone="Europe/Berlin", **options),
         lambda: Union([Cron(cron), At(now_ms + rng.randrange(span))], **options),
     ]
     return rng.choice(kinds)()
@@ -134,7 +134,7 @@ async def test_a_key_gets_the_forecast_and_findings_of_its_own_queues_only():
 async def test_forecast_says_what_it_has_estimated_or_omitted(monkeypatch):
     async with VirtualCluster(start=NOW) as cluster:
         client = cluster.client()
-        await client.put_job("poll", schedule=Every(HOUR, after_end=True))
+        await client.put_job("poll", schedule=Every(interval_ms=HOUR, after_end=True))
         await client.put_job("tick", schedule=Cron("* * * * *"))
 
         async def figures():
