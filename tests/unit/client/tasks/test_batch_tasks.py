@@ -362,7 +362,7 @@ async def test_follow_up_that_a_hook_refuses_fails_only_its_job(app, calls):
         if job.arguments["numbers"] == 1:
             raise ValueError("refused")
 
-    @app.batch(size=3, retry=HALVED)
+    @app.batch(size=3, retry=ONCE)
     async def announce(numbers: list[int]) -> None:
         calls.append(numbers)
         for job, number in zip(current_execution().batch, numbers, strict=True):
@@ -396,7 +396,7 @@ async def test_later_calls_get_the_items_as_they_were_enqueued(app, calls, are_o
     async def fetch(price: int) -> dict[str, Any]:
         return {"order": {"price": price}}
 
-    @app.batch(size=4, retry=ONCE)
+    @app.batch(size=4, retry=HALVED)
     async def store(rows: list[dict[str, Any]]) -> None:
         for row in rows:
             row["order"]["price"] *= 100
