@@ -49,6 +49,9 @@ KeyUntil = Literal["window_ends", "job_ends"]
 OnDuplicate = Literal["return", "reject"]
 """Whether a create with a known idempotency key returns the existing job or is rejected."""
 RequestId = Annotated[str, Meta(min_length=1, max_length=64)]
+DERIVED_ID_SUFFIX = ":derived"
+"""Ends a request id that is derived from its request. The node then does not compare the bodies,
+which may differ in a trace header or a time."""
 WorkerName = Annotated[str, Meta(min_length=1, max_length=128)]
 Token = Annotated[int, Meta(ge=1, le=2**53 - 1)]
 Limit = Annotated[int, Meta(ge=1, le=MAX_BATCH)]

@@ -267,7 +267,7 @@ def expiries(leases: list[Lease]) -> tuple[int, ...]:
     for lease in leases:
         # A first attempt has no earlier ones, so most responses need no count.
         if lease.attempt > 1:
-            counts = tuple([_expiries_in_a_row(one.execution) for one in leases])
+            counts = tuple([len(_lost_attempts(one.execution)) for one in leases])
             return counts if any(counts) else ()
     return ()
 
@@ -283,21 +283,29 @@ def repeated_expiries(leases: list[Lease], counts: tuple[int, ...]) -> tuple[int
     return tuple(tokens)
 
 
-def _expiries_in_a_row(execution: Execution) -> int:
-    """Count the latest attempts that ended without a report. Releases are skipped."""
-    # Workers use the count to suspect a job of having crashed its previous worker.
-    count = number = 0
+def with_lost_token(delivery: messages.Delivery, execution: Execution) -> messages.Delivery:
+    """Set `lost_token`, if the execution has just lost a worker."""
+    lost = _lost_attempts(execution)
+    return replace(delivery, lost_token=lost[0]) if lost else delivery
+
+
+def _lost_attempts(execution: Execution) -> list[int]:
+    """Return the tokens of the latest attempts that ended without a report, skipping releases."""
+    # Workers use their number to suspect a job of having crashed its previous worker.
+    tokens: list[int] = []
+    number = 0
     for attempt in execution.attempts:
         if attempt.number != number + 1:  # only a suspension is dropped from the middle
-            count = 0
+            tokens = []
         number = attempt.number
-        if attempt.outcome is Outcome.LEASE_EXPIRED:
-            count += 1
-        elif attempt.outcome is Outcome.TIMED_OUT:
-            count = count + 1 if attempt.error is None else 0  # an error is a worker's report
-        elif attempt.outcome is Outcome.FAILED or attempt.outcome is Outcome.SUSPENDED:
-            count = 0
-    return count
+        outcome = attempt.outcome
+        # A timeout has an error if a worker has reported it.
+        is_timeout = outcome is Outcome.TIMED_OUT
+        if outcome is Outcome.LEASE_EXPIRED or (is_timeout and attempt.error is None):
+            tokens.append(attempt.token)
+        elif is_timeout or outcome is Outcome.FAILED or outcome is Outcome.SUSPENDED:
+            tokens = []
+    return tokens
 
 
 def render_expiry(expires_ms: int) -> str | None:
