@@ -679,7 +679,7 @@ class Recorder:
             ends = [
                 operations.Suspend([durable.Suspension(*hold, waiting_for=(name,))]),
                 operations.Succeed([operations.Success(*hold, b"\x02")]),
-                operations.ContinueExecution(job, table),
+                operations.ContinueExecution(job, table, original=(other.job.id, other.nominal_ms)),
                 CancelJobs([other.job.id]),
             ]
             claim = Claim("w0", "", 60_000, [(x.job.id, x.nominal_ms) for x in known])

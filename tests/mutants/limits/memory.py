@@ -194,7 +194,7 @@ RULES = (
         f"{STREAMS}::_add_if_room",
         "fits = backpressure.take_room(store, execution, size)",
         "pass",
-        ["test_without_memory_in_the_cluster_items_are_dropped_and_no_function_runs_again"],
+        ["test_without_memory_in_the_cluster_the_job_fails_and_no_function_runs_again"],
     ),
     Mutant(
         "small-streams-fill-the-budget",
