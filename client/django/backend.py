@@ -6,7 +6,7 @@ import functools
 import re
 import sys
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from types import ModuleType
@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 import msgspec
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
@@ -23,10 +22,12 @@ from timeball.client.api.connection import ConnectionSettings, Where, address_in
 from timeball.client.api.current import (
     BACKEND_WHERE,
     configured_failover_wait,
+    configured_middleware,
+    configured_timeout,
     configured_where,
     warn_if_variable_is_ignored,
 )
-from timeball.client.api.sync_client import SyncClient
+from timeball.client.api.sync_client import SyncClient, run_sync
 from timeball.client.definitions.times import duration_ms, normalized
 from timeball.client.django import jobs
 from timeball.client.django.handlers import as_timeball_task
@@ -38,12 +39,11 @@ from timeball.client.hooks.enqueue import OutgoingCall, prepare
 from timeball.client.messages import NAME_RULE, QUEUE_NAME, At, NewJob, Retry
 from timeball.client.messages.jobs import RESULT_ID, RESULT_TAG
 from timeball.client.messages.validation import suggestion
-from timeball.client.outbox import adapters
 from timeball.client.outbox.adapters import django as adapter
+from timeball.client.outbox.at_commit import cluster_id
+from timeball.client.outbox.destination import django_writer
 from timeball.client.outbox.table import OutboxTable, StoredRow
-from timeball.client.outbox.validation import check_size
-from timeball.client.outbox.writer import Writer
-from timeball.client.runtime.mistakes import warn_of_mistake
+from timeball.client.outbox.waiting import COMMIT_PREFIX
 from timeball.client.tasks import Envelope, Task
 
 _OPTIONS = (
@@ -77,7 +77,8 @@ class TimeballBackend(backends.BaseTaskBackend):
             where = where._replace(urls=tuple(where.urls))
         with self._checking_options():
             wait_ms = configured_failover_wait(self.options.get("FAILOVER_WAIT_MS"))
-            return _client(where, wait_ms, self.options.get("REQUEST_TIMEOUT_MS"), address_inputs())
+            limit_ms = self.options.get("REQUEST_TIMEOUT_MS", configured_timeout())
+            return _client(where, wait_ms, limit_ms, configured_middleware(), address_inputs())
 
     def connection(
         self,
@@ -136,14 +137,13 @@ class TimeballBackend(backends.BaseTaskBackend):
         DEFINED.setdefault(task.module_path, task)
 
     def enqueue(self, task: DjangoTask, args: Any, kwargs: Any) -> TaskResult:
-        """Create the job, at once or through the outbox or `ENQUEUE_ON_COMMIT` after the commit.
+        """Create the job: at once, or inside `atomic()` when that commits.
 
         Raises as `Client.create` does.
         """
         self.validate_task(task)
-        warns = self.options.get("ENQUEUE_ON_COMMIT") is not False
-        outbox = _open_outbox(self.options.get("URLS"), warns=warns)
-        waits_for = [] if outbox else self._transactions_to_wait_for(task)
+        transactions = self._transactions()
+        is_postponed = bool(transactions.outbox or transactions.atomic)
         call = DjangoCall(
             args=list(args),
             kwargs=dict(kwargs),
@@ -152,7 +152,7 @@ class TimeballBackend(backends.BaseTaskBackend):
             enqueued_at=jobs.to_utc(timezone.now()),
             run_after=task.run_after and jobs.to_utc(task.run_after),
             # Django needs the result's id now, but the job gets its own only after the commit.
-            result_id=uuid.uuid4().hex if outbox or waits_for else "",
+            result_id=uuid.uuid4().hex if is_postponed else "",
             names=jobs.positional_names(task.func, task.takes_context)[: len(args)],
         )
         call = call.map_arguments(jobs.to_stored)
@@ -161,49 +161,33 @@ class TimeballBackend(backends.BaseTaskBackend):
         payload = prepare([OutgoingCall(None, plain)])[0].payload  # with headers and the trace
         # The result is read back from the stored form, so that it shows what the task will get.
         result = jobs.new_result(task, call.map_arguments(jobs.from_stored), "", task.queue_name)
-        if outbox:
-            # This client writes a row in the open transaction, with the result's id as its key.
-            client = Writer(adapters.borrow(outbox), (), call.result_id).sync_client()
+        client = self.client
+        if writer := django_writer(transactions, key=call.result_id, target=client):
+            client = writer.sync_client()
+        created = client.create(
+            payload=payload,
+            schedule=At(call.run_after) if call.run_after else None,
+            # `get_result` finds the job by this tag if no outbox has its row.
+            tags=[RESULT_TAG + call.result_id] if call.result_id else [],
+            limits=limits_of(task, args, kwargs),
+            **self._job_options(task),
+        )
+        jobs.update(result, id=call.result_id or created.execution_id)
+        notify = functools.partial(signals.task_enqueued.send, type(self), task_result=result)
+        if transactions.atomic:
+            adapter.after_commit(transactions.atomic, notify)
         else:
-            client = self.client
-        # These are computed before the commit, so that their errors still roll the
-        # transaction back.
-        options = self._job_options(task)
-        limits = limits_of(task, args, kwargs)
-
-        def create() -> None:
-            created = client.create(
-                payload=payload,
-                schedule=At(call.run_after) if call.run_after else None,
-                # `get_result` finds the job by this tag if no outbox has its row.
-                tags=[RESULT_TAG + call.result_id] if call.result_id else [],
-                limits=limits,
-                **options,
-            )
-            jobs.update(result, id=call.result_id or created.execution_id)
-            notify = functools.partial(signals.task_enqueued.send, type(self), task_result=result)
-            _when_committed(outbox, notify)
-
-        if not waits_for:
-            create()
-        else:
-            check_size(payload, "payload")  # while it can roll back
-            adapter.after_commit(waits_for, create)
+            notify()
         return result
 
-    def _transactions_to_wait_for(self, task: DjangoTask) -> list[Any]:
-        on_commit = self.options.get("ENQUEUE_ON_COMMIT")
-        if on_commit is not None:
-            return adapter.open_transactions() if on_commit else []
-        if transactions := adapter.open_transactions():
-            outbox = "use an outbox, or " if all(map(adapter.may_have_outbox, transactions)) else ""
-            warn_of_mistake(
-                f"{task.module_path} is enqueued inside a transaction, so it may run before the "
-                f"commit, or despite a rollback; {outbox}set ENQUEUE_ON_COMMIT in "
-                f"TASKS[{self.alias!r}]['OPTIONS'] to True to wait for the commit, or to False to "
-                "accept this"
-            )
-        return []
+    def _transactions(self) -> adapter.Transactions:
+        """Return the open transactions that this backend's jobs follow."""
+        outbox, atomic = adapter.transactions()
+        if outbox is not None and not adapter.is_outbox_cluster(self.options.get("URLS")):
+            outbox = None
+        if self.options.get("ENQUEUE_ON_COMMIT") is False:  # only an outbox holds the job back
+            atomic = [each for each in atomic if each.alias == outbox]
+        return adapter.Transactions(outbox, atomic)
 
     def get_result(self, result_id: str) -> TaskResult:
         """Return a result from any process, for as long as the cluster retains its execution."""
@@ -214,7 +198,9 @@ class TimeballBackend(backends.BaseTaskBackend):
             found = _find_row(result_id) if own else str(result_id)
             if isinstance(found, _Unsent):
                 return found.as_result()
-            execution_id = found or _execution_id(self.client, result_id)
+            execution_id = found or run_sync(
+                cluster_id(self.client.stepped, COMMIT_PREFIX + result_id)
+            )
             # The read is strong, because a lagging node may lack a job that was only just enqueued.
             execution = self.client.execution(execution_id, consistency="strong")
             job = self.client.job(execution.job_id, show_sensitive=True)
@@ -282,7 +268,9 @@ class TimeballBackend(backends.BaseTaskBackend):
 
 
 @functools.cache
-def _client(where: Where, wait_ms: int, limit_ms: Any, _address_inputs: object) -> SyncClient:
+def _client(
+    where: Where, wait_ms: int, limit_ms: Any, middleware: Any, _address_inputs: object
+) -> SyncClient:
     """Django makes a backend per thread and per request task; their connections are shared.
 
     A tasks module may call `configure` after the checks have made a client, hence the last key.
@@ -295,19 +283,8 @@ def _client(where: Where, wait_ms: int, limit_ms: Any, _address_inputs: object) 
         ca_file=where.ca_file,
         timeout_ms=10_000 if limit_ms is None else limit_ms,
         failover_wait_ms=wait_ms,
+        middleware=middleware,
     )
-
-
-# A result's execution never changes. A failed search raises, so only successes are cached.
-@functools.lru_cache(maxsize=10_000)
-def _execution_id(client: SyncClient, result_id: str) -> str:
-    """Search for the execution of a delayed enqueue. Raises `TaskResultDoesNotExist`."""
-    # Only the first search uses an index. The third finds what has finished in the meantime.
-    for state in ("finished", "unfinished", "finished"):
-        tag = RESULT_TAG + result_id
-        for found in client.search_executions(state=state, tag=tag, consistency="strong"):
-            return found.execution_id
-    raise exceptions.TaskResultDoesNotExist(result_id)
 
 
 def imported_tasks() -> dict[str, DjangoTask]:
@@ -363,25 +340,6 @@ class _Unsent(NamedTuple):
                 base.TaskError(exception_class_path="timeball.client.RowRefused", traceback=detail)
             )
         return result
-
-
-def _open_outbox(urls: Sequence[str] | str | None, *, warns: bool) -> str | None:
-    """Return the database to whose outbox a backend with these `URLS` writes now, if any.
-
-    If it `warns`, then of transactions on other databases, which the job does not follow.
-    """
-    alias = adapter.alias_in_transaction()
-    if alias is None or not adapter.is_outbox_cluster(urls):
-        return None
-    return adapter.choose_outbox() if warns else alias
-
-
-def _when_committed(alias: str | None, action: Callable[[], object]) -> None:
-    """Call `action` when the outbox's `atomic()` commits; at once if there is none."""
-    if alias and connections[alias].in_atomic_block:
-        connections[alias].on_commit(action)
-    else:
-        action()
 
 
 def _find_row(result_id: str) -> _Unsent | str:

@@ -1,4 +1,4 @@
-"""Why a job that was written to an outbox does not exist."""
+"""Why a job that was enqueued in a transaction does not exist."""
 
 from __future__ import annotations
 

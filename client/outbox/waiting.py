@@ -22,6 +22,9 @@ from timeball.client.transport.http import HttpTransport
 
 ID_PREFIX = "outbox:"
 """With a row's key after it, this stands for the ids that the cluster has yet to assign."""
+COMMIT_PREFIX = "commit:"
+"""The same for a job that waits for a commit without an outbox; see `at_commit`."""
+PROVISIONAL_PREFIXES = (ID_PREFIX, COMMIT_PREFIX)
 UNRELAYED_MS = 60_000
 NO_RELAY = (
     "no worker is relaying the outbox of %s, so its rows do not become jobs; start a worker whose "

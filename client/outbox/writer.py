@@ -21,7 +21,7 @@ from timeball.client.api import facts
 from timeball.client.api.base import Forwarder
 from timeball.client.api.client import Client
 from timeball.client.api.current import current_client, current_sync_client
-from timeball.client.api.sync_client import SyncClient
+from timeball.client.api.sync_client import SyncClient, run_sync
 from timeball.client.definitions.times import duration_ms
 from timeball.client.messages import JobCreated, JobsCreated, MessageSent, WorkflowCreated
 from timeball.client.outbox import table
@@ -33,6 +33,7 @@ from timeball.client.outbox.validation import job_row, message_row, workflow_row
 from timeball.client.outbox.waiting import (
     ID_PREFIX,
     NO_RELAY,
+    PROVISIONAL_PREFIXES,
     UNRELAYED_MS,
     is_test_cluster,
     relay_once,
@@ -44,6 +45,9 @@ from timeball.client.transport.flow import Send, Steps
 from timeball.client.transport.scopes import current_loop
 
 T = TypeVar("T")
+
+AfterCommit = Callable[[Callable[[], object]], Awaitable[None]]
+"""Has a function called when the caller's transactions have committed."""
 
 _CHANGE_WAIT_MS = 10_000
 """How long a message, a pause or a cancel waits for the relay to create its job."""
@@ -175,12 +179,12 @@ class Writer(Forwarder):
         async def resolve() -> str:
             return self.resolve(given, limit.left_ms())
 
-        found = await _remembered(given, resolve)
+        found = await remembered_id(given, resolve)
         return getattr(current_sync_client(), name)(found, **limit.options())
 
     async def _read(self, name: str, given: str, /, **options: Any) -> Any:
         limit = _Limit(name, options)
-        found = await _remembered(given, partial(self._resolve_in_thread, given, limit))
+        found = await remembered_id(given, partial(self._resolve_in_thread, given, limit))
         return await getattr(current_client(), name)(found, **limit.options())
 
     async def _resolve_in_thread(self, given: str, limit: _Limit) -> str:
@@ -195,9 +199,27 @@ class Writer(Forwarder):
         return given
 
 
-async def _remembered(given: str, resolve: Callable[[], Awaitable[str]]) -> str:
-    """A durable run may outlast the row that has its job's id."""
-    if not given.startswith(ID_PREFIX):
+class LateWriter(Writer):
+    """Writes its rows only once `after_commit` says so, each in a transaction of its own.
+
+    That is for a caller with transactions on several databases, any of which may roll back.
+    """
+
+    def __init__(self, connection: Borrowed, after_commit: AfterCommit, key: str = "") -> None:
+        super().__init__(connection, (), key)
+        self._after_commit = after_commit
+
+    async def _write(self, rows: Sequence[table.NewRow]) -> list[str]:
+        assert self._connection is not None
+        self._databases = [(await self._connection.describe())[1]]
+        write = super()._write
+        await self._after_commit(lambda: run_sync(write(rows)))
+        return [ID_PREFIX + row.key for row in rows]
+
+
+async def remembered_id(given: str, resolve: Callable[[], Awaitable[str]]) -> str:
+    """Return what `resolve` does. A durable run may outlast the row that has its job's id."""
+    if not given.startswith(PROVISIONAL_PREFIXES):
         return given
     return await facts.remembered(facts.Read(given, "row", str, is_constant=True), resolve)
 

@@ -6,7 +6,8 @@ client, such as `Task.submit`:
 1. It drops the recurring schedule of the decorator (`_without_recurrence`), so the job runs once.
 2. It chooses the client. That is normally the current one, which `configure` or the environment
    sets. In a database transaction, it is one that inserts the job into the *outbox*: a table from
-   which workers send the committed jobs to the cluster.
+   which workers send the committed jobs to the cluster. In Django without an outbox, it is one that
+   sends the job at the commit.
 
 Each method has an overload for async functions, so that the handle of an `async def` task has the
 type of the awaited result, and not of the coroutine. The leading parameters are positional-only,
@@ -15,18 +16,18 @@ because every keyword belongs to the user's function.
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Iterable, Mapping
+from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Generic, NamedTuple, ParamSpec, Self, TypeVar, overload
 
-from timeball.client.api.sync_client import run_sync
+from timeball.client.api.sync_client import SyncClient, run_sync
 from timeball.client.definitions.times import Duration
 from timeball.client.errors import Unavailable
 from timeball.client.hooks.enqueue import OutgoingCall, send_prepared
 from timeball.client.messages import NewJob, Recurring
 from timeball.client.outbox import destination
 from timeball.client.tasks.app_middleware import around_create
-from timeball.client.tasks.full_queues import WhenFull
+from timeball.client.tasks.full_queues import WaitingSender, WhenFull
 from timeball.client.tasks.job_lookups import find_job
 from timeball.client.tasks.prepared import PreparedCall
 from timeball.client.tasks.results import JobsOf, SyncTaskJob, TaskJob
@@ -75,7 +76,7 @@ class EnqueueMethods(Generic[P, R]):
 
         It uses `current_sync_client`, and blocks until the cluster has stored the job. It also
         works in an event loop, but blocks that loop; there, prefer `aenqueue`. After `using`, or
-        inside `atomic()` in a Django project with an outbox, it writes to the outbox instead.
+        inside Django's `atomic()`, the job is created only if and when the transaction commits.
 
         Raises:
             TypeError: The arguments do not match the function's signature, or `with_options` has
@@ -136,7 +137,7 @@ class EnqueueMethods(Generic[P, R]):
     def enqueue_many(self, calls: Calls, /, *, when_full: WhenFull = "refuse") -> Any:
         """Enqueue one job per call, in batches. See `submit_many` for the arguments and result."""
         task = _without_recurrence(self)
-        return task.submit_many(self._sync_client(), calls, when_full=when_full)
+        return _submit_many(task, self._sync_client(), calls, when_full)
 
     @overload
     async def aenqueue_many(
@@ -153,7 +154,7 @@ class EnqueueMethods(Generic[P, R]):
     async def aenqueue_many(self, calls: Calls, /, *, when_full: WhenFull = "refuse") -> Any:
         """Like `enqueue_many`, for async code."""
         task = _without_recurrence(self)
-        return await task.submit_many(await self._client(), calls, when_full=when_full)
+        return await _submit_many(task, await self._client(), calls, when_full)
 
     @overload
     def send_or_start(
@@ -318,6 +319,16 @@ class EnqueueMethods(Generic[P, R]):
 
     async def _client(self) -> Any:
         return await destination.enqueuing_client(self._connection, self.app)
+
+
+def _submit_many(task: Any, client: Any, calls: Calls, when_full: WhenFull) -> Any:
+    def wait_for_room(direct: SyncClient, jobs: Sequence[NewJob]) -> Any:
+        return WaitingSender(direct, task.name, len(jobs)).create_many(jobs)
+
+    at_commit = destination.transport_of(client)
+    if at_commit is not None and when_full == "wait":  # it learns of a full queue only then
+        at_commit.send_many = wait_for_room
+    return task.submit_many(client, calls, when_full=when_full)
 
 
 class _Message(NamedTuple):

@@ -9,6 +9,7 @@ Two cases complicate a handle:
 
 - A job that was enqueued in a database transaction is at first only a *row* in the outbox, until a
   worker *relays* it to the cluster. Reads meanwhile raise `Unsent`: `RowPending`, or `RowRefused`.
+  Without an outbox it waits in memory, and `_become` completes its handle at the commit.
 - A durable task may be replayed after the job has left the history. So its reads are `remembered`:
   they stay live, but fall back on the earlier response. `by_handle` marks a read as a handle's,
   which may repeat even the outcome of a job that is gone.
@@ -31,7 +32,7 @@ from typing import (
     overload,
 )
 
-from msgspec.structs import astuple
+from msgspec.structs import asdict, astuple, force_setattr
 
 from timeball.client.api import facts
 from timeball.client.api.client import Client
@@ -53,12 +54,15 @@ from timeball.client.messages import (
 from timeball.client.messages.durations import either
 from timeball.client.messages.hints import explain_attribute
 from timeball.client.outbox.destination import (
-    ID_PREFIX,
+    COMMIT_PREFIX,
+    PROVISIONAL_PREFIXES,
     RowPending,
     RowRefused,
     Unsent,
+    check_storable,
     reading_client,
     wait_limit,
+    when_created,
 )
 from timeball.client.runtime.running import calling_execution
 from timeball.client.tasks.replies import Asking, SyncAsking
@@ -196,11 +200,21 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
     def of(cls, created: JobCreated, read: Callable[..., Any], client: Any = None) -> Self:
         job = cls(*astuple(created))
         vars(job).update(read=read, client=client)
+        if job.execution_id.startswith(COMMIT_PREFIX):
+            when_created(client, job.execution_id, job._become)
         return job
 
+    def _become(self, created: JobCreated, client: object) -> None:
+        """Turn into an ordinary handle at the commit, unless the caller may have stored the id."""
+        if created.problem is not None or "keeps_id" not in vars(self):
+            for name, value in asdict(created).items():
+                force_setattr(self, name, value)
+            vars(self)["client"] = client
+
     def __eq__(self, other: object) -> bool:
-        if isinstance(other, _BoundJob) and self.id:
-            return self.id == other.id
+        own_id = self.execution_id or self.job_id
+        if isinstance(other, _BoundJob) and own_id:
+            return own_id == (other.execution_id or other.job_id)
         if isinstance(other, JobCreated):
             return astuple(self) == astuple(other)
         return NotImplemented
@@ -223,6 +237,9 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
     @property
     def id(self) -> str:
         """The string to store. `Task.job`, the clients and the command line all take it."""
+        if self.execution_id.startswith(COMMIT_PREFIX):
+            check_storable(self.execution_id)
+            vars(self)["keeps_id"] = True
         return self.execution_id or self.job_id
 
     def _read(self, wait_ms: Duration) -> Any:
@@ -335,7 +352,8 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
         finds the row's job, and raises `RowPending` if there is none yet.
         """
         client = vars(self).get("client")
-        if self.problem is None and client is not None and not self.id.startswith(ID_PREFIX):
+        is_direct = self.problem is None and not self.id.startswith(PROVISIONAL_PREFIXES)
+        if is_direct and client is not None:
             return client, self.id
         found = (await self._call("wait", wait_ms=_RELAY_WAIT_MS)).execution_id
         return reading_client(found, app=None, blocking=isinstance(client, SyncClient)), found

@@ -77,9 +77,22 @@ class _Run:
     _read: Callable[..., Any] = field(repr=False, compare=False)
     _client: Any = field(default=None, repr=False, compare=False)
 
+    def __post_init__(self) -> None:
+        if self.workflow_id.startswith(destination.COMMIT_PREFIX):
+            destination.when_created(self._client, self.workflow_id, self._become)
+
+    def _become(self, created: WorkflowCreated, client: object) -> None:
+        """Turn into an ordinary handle at the commit, unless the caller may have stored the id."""
+        if "keeps_id" not in vars(self):
+            vars(self).update(workflow_id=created.workflow_id, status=created.status)
+            vars(self).update(_client=client)
+
     @property
     def id(self) -> str:
         """The string to store. `Workflow.job` takes it."""
+        if self.workflow_id.startswith(destination.COMMIT_PREFIX):
+            destination.check_storable(self.workflow_id)
+            vars(self)["keeps_id"] = True
         return self.workflow_id
 
     async def _call(self, method: str, /, **options: Any) -> Any:

@@ -28,7 +28,8 @@ class Package(NamedTuple):
 
     @property
     def directory(self) -> Path:
-        return CACHE / f"{self.name}-{self.version}"
+        # A colon, as after a Debian epoch, would split the directory in LD_LIBRARY_PATH.
+        return CACHE / f"{self.name}-{self.version.rpartition(':')[2]}"
 
 
 _PROMETHEUS = Package("debian", "prometheus", "2.42.0")  # conda-forge's build lacks promtool
@@ -36,6 +37,7 @@ _PGBOUNCER = Package("debian", "pgbouncer", "1.18.0", ("libc-ares2", "libevent-2
 _HAPROXY = Package(
     "debian", "haproxy", "2.6.12", ("liblua5.3-0", "libopentracing-c-wrapper0", "libopentracing1")
 )
+_MARIADB = Package("debian", "mariadb-server-core", "1:10.11", ("libaio1", "libnuma1", "liburing2"))
 _OPENAPI_GENERATOR = Package("pypi", "openapi-generator-cli", "7.26.0")
 _OPENAPI_PYTHON_CLIENT = Package("pypi", "openapi-python-client", "0.29.1")
 # It needs an older TypeScript than the one in package.json.
@@ -45,6 +47,7 @@ PROGRAMS = {
     "haproxy": (_HAPROXY, "usr/sbin/haproxy"),
     "prometheus": (_PROMETHEUS, "usr/bin/prometheus"),
     "promtool": (_PROMETHEUS, "usr/bin/promtool"),
+    "mariadbd": (_MARIADB, "usr/sbin/mariadbd"),
     "nginx": (Package("debian", "nginx", "1.22.1"), "usr/sbin/nginx"),
     "pgbouncer": (_PGBOUNCER, "usr/sbin/pgbouncer"),
     "docker-compose": (Package("conda-forge", "docker-compose", "5.5.1"), "bin/docker-compose"),

@@ -76,6 +76,7 @@ TIERS = {
         "simulation/test_simulation_seeds.py::test_simulation_seeds_violate_no_guarantee",
         *_in("integration/api", "http_cluster http_conformance https_live"),
         *_in("integration/apps", "django_example site_outage tutorial"),
+        *_of("integration/apps/test_django_without_outbox.py", "jobs_follow_transactions_on_sq"),
         *_in("integration/client", "client_conformance client_live client_secure durable_cancel"),
         *_in("integration/client", "fencing_postgres store_commands"),
         *_in("integration/client", "worker_command worker_live worker_replacement worker_signals"),

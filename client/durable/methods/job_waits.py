@@ -12,7 +12,7 @@ from timeball.client.durable.record.calls import DurableCall, Fields
 from timeball.client.durable.record.handles import task_of
 from timeball.client.errors import from_problem
 from timeball.client.messages import Checkpoint, JobCreated, clip, split_result
-from timeball.client.outbox.destination import ID_PREFIX, RowPending, finding_client
+from timeball.client.outbox.destination import PROVISIONAL_PREFIXES, RowPending, finding_client
 from timeball.client.tasks.definition import result_type_of
 from timeball.client.tasks.results import SyncTaskJob, TaskJob
 from timeball.client.values.hashes import hash_of
@@ -47,7 +47,7 @@ class JobWait(DurableCall):
 
     async def create(self, blocking: bool) -> Fields:
         # Such an id names a row of an outbox, whose job exists only once a relay has sent it.
-        if self._id.startswith(ID_PREFIX):
+        if self._id.startswith(PROVISIONAL_PREFIXES):
             self._id = await self._relayed(blocking)
         return self.poll()
 

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
-from asgiref.sync import AsyncToSync, sync_to_async
+from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.transaction import TransactionManagementError
 
 from timeball.client.api.connection import resolve
 from timeball.client.outbox.adapters.base import (
@@ -23,7 +23,6 @@ from timeball.client.outbox.adapters.base import (
     returns_rows,
 )
 from timeball.client.runtime.django_project import backend_options
-from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.transport import guards
 
 APP = "timeball.client.django.outbox"
@@ -54,14 +53,10 @@ def is_outbox_cluster(urls: Sequence[str] | str | None) -> bool:
     return all(each.isdisjoint(resolve(urls, "").urls) for each in others)
 
 
-def may_have_outbox(connection: BaseDatabaseWrapper) -> bool:
-    """Whether the outbox supports this kind of database."""
-    return connection.vendor in ("postgresql", "sqlite")
-
-
 def check_vendor(alias: str) -> None:
     """Raise `ImproperlyConfigured` if a database cannot have an outbox."""
-    if not may_have_outbox(connection := connections[alias]):
+    connection = connections[alias]
+    if connection.vendor not in ("postgresql", "sqlite"):
         raise ImproperlyConfigured(
             f"the outbox needs PostgreSQL or SQLite, and database {alias!r} is "
             f"{connection.vendor}: leave it out of {SETTING}"
@@ -187,9 +182,9 @@ def open_transactions() -> list[BaseDatabaseWrapper]:
     return list(filter(is_in_atomic, connections.all(initialized_only=True)))
 
 
-def after_commit(transactions: list[BaseDatabaseWrapper], action: Callable[[], object]) -> None:
+def after_commit(atomic: Sequence[BaseDatabaseWrapper], action: Callable[[], object]) -> None:
     """Call `action` when the last of the transactions commits, and never if one rolls back."""
-    remaining = len(transactions)
+    remaining = len(atomic)
 
     def committed() -> None:
         nonlocal remaining
@@ -197,70 +192,62 @@ def after_commit(transactions: list[BaseDatabaseWrapper], action: Callable[[], o
         if not remaining:
             action()
 
-    for connection in transactions:
+    for connection in atomic:
         connection.on_commit(committed)
+        # Django drops a callback only with the savepoints of the enclosing blocks. A job must also
+        # go with one of `transaction.savepoint()`, as the rows beside it do.
+        callbacks: list[Any] = connection.run_on_commit
+        callbacks[-1] = (_SavepointsSoFar(connection), *callbacks[-1][1:])
 
 
-def warn_of_schedule_change(task: str) -> None:
-    """Warn that a change may be lost, unless the project has chosen to have no outbox here."""
-    if not hasattr(settings, SETTING):
-        remedy = "give this database an outbox"
-        if not any(map(may_have_outbox, open_transactions())):
-            remedy = f"set {SETTING} = []"
-        warn_of_mistake(
-            f"{task}: a schedule is changed inside a transaction, but not through an outbox, so "
-            f"the change is lost if this process or the cluster fails just after the commit; "
-            f"{remedy}, or change it in transaction.on_commit to accept this"
-        )
+class _SavepointsSoFar:
+    """Contains the id of every savepoint that a connection has made. Django numbers them."""
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        self._last: int = connection.savepoint_state
+
+    def __contains__(self, savepoint_id: str) -> bool:
+        return int(savepoint_id.rpartition("_x")[2]) <= self._last
 
 
-def choose_outbox() -> str | None:
-    """Return the database whose outbox an `enqueue` uses, if any. Warn of other transactions."""
-    return _chosen(alias_in_transaction(), open_transactions())
+class Transactions(NamedTuple):
+    """The transactions that an enqueue follows."""
+
+    outbox: str | None = None
+    """The first database with an outbox that has one."""
+    atomic: Sequence[BaseDatabaseWrapper] = ()
+    """The connections that are inside `atomic()`."""
+
+    @property
+    def is_in_outbox_alone(self) -> bool:
+        """Whether a row that is written now commits or rolls back with all of them."""
+        return self.outbox is not None and all(each.alias == self.outbox for each in self.atomic)
+
+    def at_commit(self, action: Callable[[], object]) -> None:
+        """Call `action` once all have committed. Raises if Django might never say so."""
+        for connection in self.atomic:
+            if not connection.commit_on_exit:
+                raise TransactionManagementError(
+                    f"database {connection.alias!r} has autocommit off, so Timeball cannot tell "
+                    "when this atomic() block commits: enqueue after your commit(), outside the "
+                    "block, or give the database an outbox"
+                )
+        after_commit(self.atomic, action)
 
 
-async def choose_outbox_async() -> str | None:
-    """Like `choose_outbox`, for the thread in which this coroutine's queries run."""
-    if aliases():
-        return await _choose_in_thread()
-    # Only a warning is at stake. It is worth a change of thread if blocking code, which alone can
-    # enter `atomic()`, has called this coroutine.
-    if getattr(AsyncToSync.executors, "current", None) and settings.configured:
-        with suppress(RuntimeError):  # that code has returned, or runs in this very thread
-            return await _choose_in_thread()
-    return None
+def transactions() -> Transactions:
+    """Return the transactions of this thread."""
+    return Transactions(alias_in_transaction(), open_transactions())
 
 
-async def _choose_in_thread() -> str | None:
-    return _chosen(*await sync_to_async(lambda: (alias_in_transaction(), open_transactions()))())
-
-
-def _chosen(alias: str | None, transactions: list[BaseDatabaseWrapper]) -> str | None:
-    others = [each.alias for each in transactions if each.alias != alias]
-    # A project that sets the list of outboxes to [] has accepted the risk, and gets no warning.
-    if others and (aliases() or not hasattr(settings, SETTING)):
-        warn_of_mistake(_unprotected(others[0], alias))
-    return alias
-
-
-def _unprotected(other: str, chosen: str | None) -> str:
-    if chosen is not None:
-        remedy = (
-            f"it follows only the transaction on {chosen!r}: enqueue in transaction.on_commit("
-            f"..., using={other!r}), or accept this with using({chosen!r}), or for a Django task "
-            "with ENQUEUE_ON_COMMIT = False"
-        )
-    elif not may_have_outbox(connections[other]):
-        remedy = f"enqueue in transaction.on_commit(..., using={other!r})"
-        remedy += "" if aliases() else f", or set {SETTING} = [] to accept this"
-    elif apps.is_installed(APP):
-        remedy = f"add {other!r} to {SETTING} and migrate it, or enqueue in transaction.on_commit"
-    else:
-        remedy = (
-            f"add {APP!r} to INSTALLED_APPS and migrate, or enqueue in transaction.on_commit, or "
-            f"set {SETTING} = [] to accept this"
-        )
-    return (
-        f"a job is enqueued inside a transaction on database {other!r}, but may run before the "
-        f"commit, or despite a rollback; {remedy}"
-    )
+async def transactions_async() -> Transactions:
+    """Like `transactions`, for the thread in which this coroutine's queries run."""
+    if not (apps.ready and settings.DATABASES):
+        return Transactions()
+    try:
+        return await sync_to_async(transactions)()
+    except RuntimeError:
+        # That thread has ended, or runs this very coroutine, which thus cannot query in it.
+        if aliases():
+            raise
+        return Transactions()

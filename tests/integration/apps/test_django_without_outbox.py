@@ -1,51 +1,43 @@
-"""The advice for an enqueue inside a transaction, on a database that cannot have an outbox."""
+"""A job follows Django's transaction also without an outbox; `commit_cases.py` has the cases."""
 
+import asyncio
+import json
 import subprocess
 import sys
+from pathlib import Path
 
-PROJECT = """
-import sys, warnings, django
-from django.conf import settings
+from support.api_keys import APP
+from support.real_clusters import RealCluster
 
-API = "django_tasks" if django.VERSION < (6,) else "django.tasks"
-settings.configure(
-    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
-    INSTALLED_APPS=["timeball.client.django"],
-    TASKS={"default": {"BACKEND": "timeball.client.django.TimeballBackend"}},
-)
-django.setup()
-
-from django.db import connection, transaction
-from timeball import App, Cron
-from timeball.testing import RecordingCluster
-
-connection.vendor = "mysql"  # all that Timeball reads of the backend, also for MariaDB
-
-@App("shop").task
-def send() -> None: ...
-
-@__import__(API, fromlist=["task"]).task
-def mail() -> None: ...
-
-def warnings_of(*calls):
-    with warnings.catch_warnings(record=True) as caught, RecordingCluster(), transaction.atomic():
-        warnings.simplefilter("always")
-        for call in calls:
-            call()
-    return [str(each.message) for each in caught if "transaction" in str(each.message)]
-
-def put():
-    send.put_schedule("daily", Cron("0 9 * * *"))
-
-print(*warnings_of(send.enqueue, put, mail.enqueue), sep="\\n")
-settings.TIMEBALL_OUTBOX_DATABASES = []
-assert not warnings_of(lambda: send.enqueue(), lambda: put())
-"""
+CASES = Path(__file__).with_name("commit_cases.py")
+# Django's async test client leaves the connections of its threads open.
+PYTHON = (sys.executable, "-Werror", "-Wignore::ResourceWarning")
 
 
-def test_advice_on_mariadb_names_no_outbox_and_can_be_followed():
-    output = subprocess.check_output([sys.executable, "-c", PROJECT], text=True, timeout=100)
-    enqueue, schedule, django_task = (line.split("; ", 1)[1] for line in output.splitlines())
-    assert enqueue.startswith("enqueue in transaction.on_commit")
-    assert schedule.startswith("set TIMEBALL_OUTBOX_DATABASES = []")
-    assert django_task.startswith("set ENQUEUE_ON_COMMIT")
+async def run_cases(directory, databases):
+    async with RealCluster.in_directory(directory / "cluster", names=["a"]) as cluster:
+        done = await asyncio.to_thread(
+            subprocess.run,
+            [*PYTHON, CASES, json.dumps(databases), str(cluster.pid("a"))],
+            env=APP.environment(cluster.urls),
+            capture_output=True,
+            text=True,
+            timeout=110,
+            check=False,
+        )
+    assert done.stderr.endswith("\nOK\n"), done.stderr
+
+
+async def test_jobs_follow_transactions_on_sqlite(tmp_path):
+    engine = {"ENGINE": "django.db.backends.sqlite3"}
+    names = ("default", "other")
+    await run_cases(tmp_path, {name: engine | {"NAME": str(tmp_path / name)} for name in names})
+
+
+async def test_jobs_follow_transactions_on_mariadb(tmp_path):
+    from support.mariadb import running_mariadb  # the other test needs no driver
+
+    with running_mariadb("shop", "other") as socket:
+        server = {"ENGINE": "django.db.backends.mysql", "HOST": socket, "USER": "root"}
+        databases = {"default": server | {"NAME": "shop"}, "other": server | {"NAME": "other"}}
+        await run_cases(tmp_path, databases)

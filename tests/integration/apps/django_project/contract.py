@@ -9,7 +9,6 @@ import os
 import tempfile
 import time
 import unittest
-import warnings
 from datetime import timedelta
 from fractions import Fraction
 from importlib import import_module
@@ -167,16 +166,9 @@ class Contract(unittest.IsolatedAsyncioTestCase):
         value(tasks.echo.enqueue())  # the worker runs one task at a time
         assert value(task.get_result(finished.id)) == finished.id
 
-    def test_without_the_setting_an_enqueue_inside_a_transaction_warns(self):
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always", RuntimeWarning)
-            tasks.echo.enqueue()
-            with transaction.atomic():
-                for backend in ("default", "at_once"):
-                    assert value(tasks.echo.using(backend=backend).enqueue()) == [[], {}]
-        [warning] = [each for each in caught if issubclass(each.category, RuntimeWarning)]
-        assert "ENQUEUE_ON_COMMIT" in str(warning.message)
-        assert warning.filename == __file__
+    def test_backend_that_does_not_enqueue_on_commit_runs_its_job_inside_the_transaction(self):
+        with transaction.atomic():
+            assert value(tasks.echo.using(backend="at_once").enqueue()) == [[], {}]
 
     def test_a_deferred_task_is_not_early_with_or_without_time_zones(self):
         for use_tz in (True, False):

@@ -3,12 +3,12 @@
 # ruff: noqa: PT009, PT027
 
 import asyncio
+import itertools
 import os
 import subprocess
 import sys
 import time
 import unittest
-import warnings
 from contextlib import suppress
 
 import django
@@ -76,23 +76,23 @@ class WithWorker(unittest.TestCase):
 
 
 class OtherDatabase(unittest.TestCase):
-    def test_enqueue_warns_of_a_transaction_that_its_job_does_not_follow(self):
-        enqueues = (double.enqueue, async_to_sync(double.aenqueue))
-        with SyncVirtualCluster() as cluster, use_client(cluster.client()):
-            for enqueue in enqueues:
-                with transaction.atomic("plain"), self.assertWarnsRegex(RuntimeWarning, "'plain'"):
+    def test_job_follows_the_transactions_of_all_databases(self):
+        enqueues = (double.enqueue, async_to_sync(double.aenqueue), triple.enqueue)
+        orders = [("default", "plain"), ("plain", "default"), ("default", "local")]
+        for (outer, inner), enqueue in itertools.product(orders, enqueues):
+            with SyncVirtualCluster() as cluster, use_client(cluster.client()):
+                with transaction.atomic(outer), transaction.atomic(inner):
                     enqueue(1)
-            for enqueue in (*enqueues, triple.enqueue):
-                with (
-                    suppress(KeyError),
-                    transaction.atomic(),
-                    transaction.atomic("local"),
-                ):
-                    with self.assertWarnsRegex(RuntimeWarning, "only the transaction on 'default'"):
-                        enqueue(1)
-                    with warnings.catch_warnings(action="error"):
-                        double.using("local").enqueue(1)
-                    raise KeyError
+                    transaction.set_rollback(True, inner)
+                with transaction.atomic(outer):
+                    with transaction.atomic(inner):
+                        enqueue(2)
+                    transaction.set_rollback(True, outer)
+                self.assertEqual(list(cluster.client().jobs()), [])
+                # The row goes through the outbox, and so outlasts an outage.
+                with cluster.unreachable(), transaction.atomic(outer), transaction.atomic(inner):
+                    enqueue(3)
+                self.assertEqual(len(jobs()), 1)
 
 
 class InTestCase(test.TestCase):

@@ -64,13 +64,14 @@ def test_invalid_option_is_rejected_at_the_call_as_in_a_direct_enqueue(shop, opt
     assert shop.states() == []
 
 
-def test_schedule_change_warns_that_it_ignores_the_connection_of_using(shop):
+def test_schedule_change_after_using_is_refused_because_it_would_outlast_a_rollback(shop):
     bound = shop.send.using(shop.connection)
-    with pytest.warns(RuntimeWarning, match="only to the enqueue methods") as caught:
+    shop.send.put_schedule("kept", Cron("0 7 * * *"), 1)
+    with pytest.raises(TypeError, match="only the enqueue methods"):
         bound.put_schedule("daily", Cron("0 7 * * *"), 1)
-    assert caught[0].filename == __file__
-    with pytest.warns(RuntimeWarning, match="only to the enqueue methods"):
-        assert bound.delete_schedule("daily")
+    with pytest.raises(TypeError, match="only the enqueue methods"):
+        bound.delete_schedule("kept")
+    assert [each.name for each in shop.client.schedules()] == ["mail.kept"]
 
 
 def test_invalid_arguments_and_connections_are_rejected_at_the_call(shop, monkeypatch):

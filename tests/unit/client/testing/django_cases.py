@@ -276,15 +276,6 @@ class InTransaction(TestCase):
             view(lambda: divide.enqueue(2), commit=True)
             assert [each.args for each in cluster.enqueued()] == [{}, {"by": 2}]
 
-    def test_enqueue_on_commit_without_an_outbox(self):
-        backend = {**settings.TASKS["default"]}
-        backend["OPTIONS"] = {**backend["OPTIONS"], "ENQUEUE_ON_COMMIT": True}
-        changed = self.settings(TASKS={"default": backend}, TIMEBALL_OUTBOX_DATABASES=[])
-        with changed, RecordingCluster() as cluster:
-            view(lambda: divide.enqueue(1), commit=False)
-            view(lambda: divide.enqueue(2), commit=True)
-            assert [each.args for each in cluster.enqueued()] == [{"by": 2}]
-
     def test_outbox_runs_after_the_views_transaction(self):
         jobs = []
         for cluster in (ImmediateCluster(), SyncVirtualCluster(tasks=[app], patience_s=100)):
@@ -305,28 +296,11 @@ class InTransaction(TestCase):
             view(acount.enqueue, commit=True)
             assert (len(cluster.enqueued()), len(cluster.errors)) == (3, 1)
 
-    def test_enqueue_in_a_transaction_without_an_outbox_warns(self):
-        apps = self.modify_settings(INSTALLED_APPS={"remove": "timeball.client.django.outbox"})
-        with apps, RecordingCluster():
-            count.enqueue()
-            with self.assertWarnsRegex(RuntimeWarning, "before the commit") as caught:
-                view(count.enqueue, commit=True)
-            assert caught.filename == __file__
-            with self.settings(TIMEBALL_OUTBOX_DATABASES=[]):
-                view(count.enqueue, commit=True)
-
-    def test_aenqueue_in_a_transaction_without_an_outbox_warns(self):
-        apps = self.modify_settings(INSTALLED_APPS={"remove": "timeball.client.django.outbox"})
-        enqueue = async_to_sync(count.aenqueue)
+    def test_aenqueue_without_an_outbox_works_where_it_cannot_reach_the_thread_of_queries(self):
         in_own_loop = async_to_sync(sync_to_async(lambda: asyncio.run(count.aenqueue())))
-        with apps, RecordingCluster() as cluster, warnings.catch_warnings(action="error"):
-            enqueue()
+        with self.settings(TIMEBALL_OUTBOX_DATABASES=[]), RecordingCluster() as cluster:
             in_own_loop()
-            with self.assertWarnsRegex(RuntimeWarning, "before the commit"):
-                view(enqueue, commit=True)
-            with self.settings(TIMEBALL_OUTBOX_DATABASES=[]):
-                view(enqueue, commit=True)
-            assert len(cluster.enqueued()) == 4
+            cluster.assert_enqueued(count)
 
     def test_schedules_change_only_when_the_transaction_commits(self):
         def names():
@@ -403,20 +377,6 @@ class InTransaction(TestCase):
                 assert delete("ann")
                 outboxes()[0].relay()
                 assert list(cluster.client().schedules()) == []
-
-    def test_schedule_change_that_a_crash_could_lose_warns_unless_that_is_accepted(self):
-        put = partial(count.put_schedule, "ann", Cron("0 7 * * *"))
-        no_app = self.modify_settings(INSTALLED_APPS={"remove": "timeball.client.django.outbox"})
-        with RecordingCluster() as cluster, warnings.catch_warnings(action="error"):
-            for change, left in ((put, 1), (partial(count.delete_schedule, "ann"), 0)):
-                with no_app, self.assertWarnsRegex(RuntimeWarning, "an outbox, or") as caught:
-                    view(change, commit=True)
-                assert caught.filename == __file__
-                assert len(list(cluster.client().schedules())) == left
-                change()
-                view(partial(transaction.on_commit, change), commit=True)
-                with self.settings(TIMEBALL_OUTBOX_DATABASES=[]):
-                    view(change, commit=True)
 
     def test_async_hook_sees_the_transaction_of_its_enqueue(self):
         seen = []

@@ -1,0 +1,394 @@
+"""A Django project without an outbox. `test_django_without_outbox.py` runs this in a process.
+
+Its arguments are `DATABASES` as JSON, and the process id of the test's node, which it kills last.
+With ids after them, it only prints what a new process finds under those.
+"""
+
+# ruff: noqa: PT009, PT027
+
+import asyncio
+import json
+import os
+import random
+import signal
+import subprocess
+import sys
+import unittest
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+
+import django
+from django.conf import settings
+
+DATABASES = json.loads(sys.argv[1])
+DATABASES["default"]["ATOMIC_REQUESTS"] = True
+if "mysql" in DATABASES["default"]["ENGINE"]:
+    import pymysql
+
+    pymysql.install_as_MySQLdb()
+BACKEND = "timeball.client.django.TimeballBackend"
+settings.configure(
+    DATABASES=DATABASES,
+    INSTALLED_APPS=["django.contrib.contenttypes", "timeball.client.django"],
+    ROOT_URLCONF=__name__,
+    ALLOWED_HOSTS=["testserver"],
+    TASKS={
+        "default": {"BACKEND": BACKEND, "OPTIONS": {"REQUEST_TIMEOUT_MS": 5_000}},
+        "at_once": {"BACKEND": BACKEND, "OPTIONS": {"ENQUEUE_ON_COMMIT": False}},
+    },
+)
+django.setup()
+
+from asgiref.sync import async_to_sync, sync_to_async  # noqa: E402
+from django import test  # noqa: E402
+from django.contrib.contenttypes.models import ContentType as Row  # noqa: E402
+from django.core.management import call_command  # noqa: E402
+from django.db import transaction  # noqa: E402
+from django.db.transaction import atomic  # noqa: E402
+from django.http import HttpResponse  # noqa: E402
+from django.urls import path  # noqa: E402
+
+from timeball.client import (  # noqa: E402
+    App,
+    Cron,
+    Debounce,
+    InvalidRequest,
+    NotFound,
+    Overloaded,
+    TimeballError,
+    Unavailable,
+    Workflow,
+    configure,
+    current_execution,
+    current_sync_client,
+)
+from timeball.client.testing import ImmediateCluster, RecordingCluster, SyncVirtualCluster  # noqa: E402
+
+api = __import__("django_tasks" if django.VERSION < (6,) else "django.tasks", fromlist=["task"])
+app = App("shop")
+orders = Row.objects.filter(app_label="shop")
+DAILY = Cron("0 7 * * *", "UTC")
+
+
+@app.task
+def confirm(name: str) -> bool:
+    return orders.filter(model=name).exists()
+
+
+@app.task
+def relay(name: str) -> bool:
+    def enqueue():
+        with rolled_back():
+            confirm.enqueue("never")
+        with atomic():
+            return confirm.enqueue(name).id
+
+    run = current_execution().sync
+    return run.wait_for("confirmation", run.checkpoint("enqueue", enqueue))
+
+
+@api.task
+def review(name):
+    return orders.filter(model=name).exists()
+
+
+def flow(name):
+    return Workflow(confirm.step(name), name="flow")
+
+
+def order(name):
+    Row.objects.create(app_label="shop", model=name)
+
+
+@contextmanager
+def rolled_back(using=None):
+    with suppress(LookupError), atomic(using):
+        yield
+        raise LookupError
+
+
+def place(request):
+    name = request.GET["name"]
+    job = confirm.enqueue(name)
+    review.enqueue(name)
+    order(name)
+    if "fail" in request.GET:
+        raise LookupError
+    return HttpResponse(job.id)
+
+
+@transaction.non_atomic_requests
+async def place_async(request):
+    """Django has no async `atomic()`, so such a view enters one in the thread of its queries."""
+    name = request.GET["name"]
+    block = atomic()
+    await sync_to_async(block.__enter__)()
+    job = await confirm.aenqueue(name)
+    await review.aenqueue(name)
+    await Row.objects.acreate(app_label="shop", model=name)
+    await sync_to_async(transaction.set_rollback)("fail" in request.GET)
+    await sync_to_async(block.__exit__)(None, None, None)
+    return HttpResponse("" if "fail" in request.GET else await job.state())
+
+
+urlpatterns = [path("place", place), path("place-async", place_async)]
+
+ENQUEUES = {
+    "enqueue": confirm.enqueue,
+    "aenqueue": async_to_sync(confirm.aenqueue),
+    "enqueue_many": lambda name: confirm.enqueue_many([(name,)]),
+    "aenqueue_many": lambda name: async_to_sync(confirm.aenqueue_many)([(name,)]),
+    "keyed": lambda name: confirm.with_options(idempotency_key=name).enqueue(name),
+    "send_or_start": lambda name: confirm.send_or_start(name, "topic", args=(name,)),
+    "workflow": lambda name: flow(name).enqueue(),
+    "django_task": review.enqueue,
+    "on_commit": lambda name: transaction.on_commit(lambda: confirm.enqueue(name)),
+}
+
+
+def names(cluster):
+    return [job.args["name"] for job in cluster.enqueued()]
+
+
+class Case(unittest.TestCase):
+    def tearDown(self):
+        orders.delete()
+
+
+class Committing(Case):
+    def test_every_enqueue_waits_for_the_commit_and_a_rollback_drops_it(self):
+        for kind, enqueue in ENQUEUES.items():
+            with self.subTest(kind), RecordingCluster() as cluster:
+                with rolled_back():
+                    enqueue("lost")
+                with atomic():
+                    enqueue("kept")
+                    assert names(cluster) == []
+                assert names(cluster) == ["kept"]
+
+    def test_jobs_are_those_of_the_rows_that_survive_random_nesting_and_savepoints(self):
+        rng = random.Random(0)
+
+        def fill(name, depth):
+            for place in range(rng.randint(1, 3)):
+                if depth == 3 or rng.random() < 0.4:
+                    order(f"{name}{place}")
+                    rng.choice(list(ENQUEUES.values()))(f"{name}{place}")
+                else:
+                    with rng.choice([atomic, rolled_back, lambda: atomic(savepoint=False)])():
+                        fill(f"{name}{place}", depth + 1)
+
+        with RecordingCluster() as cluster:
+            for number in range(12):
+                with rng.choice([atomic, atomic, rolled_back])():
+                    fill(f"{number}-", 0)
+            kept = list(orders.order_by("id").values_list("model", flat=True))
+            assert names(cluster) == kept
+        assert len(kept) > 10
+
+    def test_rollback_to_a_savepoint_without_a_block_drops_the_jobs_since(self):
+        with RecordingCluster() as cluster:
+            with atomic():
+                confirm.enqueue("before")
+                savepoint = transaction.savepoint()
+                confirm.enqueue("lost")
+                review.enqueue("lost")
+                confirm.put_schedule("lost", DAILY, "lost")
+                transaction.savepoint_rollback(savepoint)
+                confirm.enqueue("after")
+            assert (names(cluster), confirm.list_schedules()) == (["before", "after"], [])
+
+    def test_job_waits_for_the_transactions_of_all_databases(self):
+        with RecordingCluster() as cluster:
+            with atomic(), rolled_back("other"):
+                confirm.enqueue("inner lost")
+            with rolled_back(), atomic("other"):
+                confirm.enqueue("outer lost")
+            with atomic():
+                with atomic("other"):
+                    confirm.enqueue("kept")
+                assert names(cluster) == []
+            assert names(cluster) == ["kept"]
+
+    def test_atomic_requests(self):
+        browser = test.Client()
+        with ImmediateCluster() as cluster, self.assertLogs("django.request"):
+            self.assertRaises(LookupError, browser.get, "/place?name=bob&fail")
+            job_id = browser.get("/place?name=ann").text
+            assert (names(cluster), confirm.job(job_id).result()) == (["ann", "ann"], True)
+
+    def test_async_view(self):
+        async def visit():
+            await test.AsyncClient().get("/place-async?name=bob&fail")
+            response = await test.AsyncClient().get("/place-async?name=ann")
+            return response.text
+
+        with RecordingCluster() as cluster:
+            assert asyncio.run(visit()) == "scheduled"
+            assert names(cluster) == ["ann", "ann"]
+
+    def test_task_follows_its_own_transaction_on_a_worker(self):
+        order("ann")
+        with SyncVirtualCluster(tasks=app, patience_s=100) as cluster:
+            assert relay.enqueue("ann").result() is True
+            assert len(list(cluster.client().executions(state="succeeded"))) == 2
+
+    def test_schedule_follows_the_transaction(self):
+        with RecordingCluster():
+            with rolled_back():
+                confirm.put_schedule("lost", DAILY, "lost")
+            with atomic():
+                confirm.put_schedule("kept", DAILY, "kept")
+            with rolled_back():
+                confirm.delete_schedule("kept")
+            assert [each.args for each in confirm.list_schedules()] == [{"name": "kept"}]
+
+    def test_handle_is_an_ordinary_one_after_the_commit(self):
+        keyed = confirm.with_options(idempotency_key="ann")
+        with RecordingCluster() as cluster:
+            first = keyed.enqueue("ann")
+            with rolled_back():
+                lost = confirm.enqueue("lost")
+            with atomic():
+                job, repeat, run = confirm.enqueue("bob"), keyed.enqueue("ann"), flow("a").enqueue()
+            assert cluster.client().job(job.id).payload["args"] == {"name": "bob"}
+            assert (repeat.status, repeat.id) == ("duplicate", first.id)
+            assert cluster.client().workflow(run.id).name == "flow"
+            self.assertRaisesRegex(NotFound, "rolled back", lost.state)
+            assert job.cancel()
+
+    def test_id_that_was_read_before_the_commit_stays(self):
+        with RecordingCluster(), atomic():
+            job = confirm.enqueue("ann")
+            stored = job.id
+            self.assertRaisesRegex(NotFound, "not committed", job.result)
+            transaction.on_commit(lambda: self.assertEqual(job.state(), "scheduled"))
+        assert job.id == stored
+
+    def test_call_that_may_join_an_existing_job_has_no_id_before_the_commit(self):
+        debounced = confirm.with_options(debounce=Debounce("all", timedelta(seconds=1)))
+        with RecordingCluster(), rolled_back():
+            for enqueue in (debounced.enqueue, ENQUEUES["keyed"], ENQUEUES["send_or_start"]):
+                job = enqueue("ann")
+                with self.assertRaisesRegex(NotFound, "after atomic"):
+                    _ = job.id
+
+    def test_invalid_call_raises_while_it_can_roll_back(self):
+        with RecordingCluster() as cluster, atomic():
+            with self.assertRaises(InvalidRequest):
+                confirm.with_options(queue="no spaces").enqueue("ann")
+            transaction.on_commit(cluster.assert_not_enqueued)
+
+    def test_batch_that_finds_no_room_raises_at_the_commit(self):
+        with RecordingCluster() as cluster:
+            cluster.client().update_queue(confirm.queue, max_pending=2)
+            with self.assertRaises(Overloaded) as caught, atomic():
+                jobs = confirm.enqueue_many([("a",), ("b",), ("c",)])
+            assert "The transaction has committed" in caught.exception.__notes__[-1]
+            assert [job.status for job in jobs] == ["created", "created", "refused"]
+
+    def test_batch_waits_for_room_at_the_commit(self):
+        with SyncVirtualCluster(tasks=app, patience_s=100) as cluster:
+            cluster.client().update_queue(confirm.queue, max_pending=2)
+            with self.assertLogs("timeball"), atomic():
+                jobs = confirm.enqueue_many([(name,) for name in "abcde"], when_full="wait")
+            assert [job.result() for job in jobs] == 5 * [False]
+
+    def test_outage_at_the_call_rolls_the_transaction_back(self):
+        for kind in ENQUEUES.keys() - {"on_commit"}:
+            with self.subTest(kind), SyncVirtualCluster() as cluster, cluster.unreachable():
+                with self.assertRaises(Unavailable), atomic():
+                    order("ann")
+                    ENQUEUES[kind]("ann")
+                assert not orders.exists()
+
+    def test_block_whose_commit_django_does_not_report_is_refused(self):
+        transaction.set_autocommit(False)
+        try:
+            with RecordingCluster(), self.assertRaisesRegex(Exception, "autocommit off"), atomic():
+                confirm.enqueue("ann")
+        finally:
+            transaction.rollback()
+            transaction.set_autocommit(True)
+
+    def test_explicit_client_and_the_backends_option_do_not_wait(self):
+        with RecordingCluster() as cluster, rolled_back():
+            confirm.submit(current_sync_client(), "ann")
+            review.using(backend="at_once").enqueue("bob")
+            assert names(cluster) == ["ann", "bob"]
+
+    def test_middleware_runs_once_at_the_call_and_the_backends_time_limit_stays(self):
+        seen = []
+
+        async def note(job, call_next):
+            seen.append(job.payload.task.rpartition(".")[2])
+            return await call_next(job)
+
+        configure(middleware=[note])
+        self.addCleanup(configure)
+        assert current_sync_client().stepped.timeout_ms == 5_000
+        with RecordingCluster():
+            review.enqueue("ann")
+            with atomic():
+                confirm.enqueue("ann")
+                review.enqueue("ann")
+                assert seen == ["review", "confirm", "review"]
+        assert len(seen) == 3
+
+
+class InTestCase(test.TestCase):
+    databases = "__all__"
+
+    def test_job_appears_when_the_outermost_block_of_the_application_ends(self):
+        with ImmediateCluster() as cluster:
+            assert confirm.enqueue("at once").result() is False
+            with rolled_back():
+                confirm.enqueue("lost")
+            job_id = self.client.get("/place?name=ann").text
+            assert names(cluster) == ["at once", "ann", "ann"]
+            assert confirm.job(job_id).result() is True
+
+    def test_capturing_callbacks_creates_no_job_twice(self):
+        with RecordingCluster() as cluster:
+            with self.captureOnCommitCallbacks(execute=True), atomic():
+                confirm.enqueue("ann")
+                ENQUEUES["on_commit"]("bob")
+            assert names(cluster) == ["ann", "bob"]
+
+
+class WithRealNode(Case):
+    def test_1_another_process_finds_the_ids_that_were_stored_in_the_transaction(self):
+        with rolled_back():
+            lost = confirm.enqueue("lost").id
+        with atomic():
+            job, cancelled = confirm.enqueue_many([("ann",), ("bob",)])
+            ids = [flow("a").enqueue().id, review.enqueue("a").id, job.id, cancelled.id, lost]
+        assert cancelled.cancel()
+        found = subprocess.check_output([sys.executable, *sys.argv, *ids], text=True)
+        assert found.split() == ["running", "READY", "scheduled", "cancelled", "none"]
+
+    def test_2_cluster_that_is_down_at_the_commit_raises_and_says_what_is_lost(self):
+        configure(timeout=timedelta(seconds=3))
+        self.addCleanup(configure)
+        with self.assertRaises(TimeballError) as caught, atomic():
+            order("ann")
+            confirm.enqueue("ann")
+            os.kill(int(sys.argv[2]), signal.SIGKILL)
+        assert f"has committed, but the enqueue of {confirm.name}" in caught.exception.__notes__[-1]
+        assert orders.count() == 1
+
+
+def print_states(run_id, result_id, *job_ids):
+    print(flow("a").job(run_id).state(), review.get_result(result_id).status)
+    for job_id in job_ids:
+        try:
+            print(confirm.job(job_id).state())
+        except NotFound:
+            print("none")
+
+
+if sys.argv[3:]:
+    print_states(*sys.argv[3:])
+else:
+    call_command("migrate", verbosity=0)
+    unittest.main(argv=sys.argv[:1])
