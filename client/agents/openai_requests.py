@@ -22,8 +22,8 @@ PARAMETERS = (
 """The first parameters of a model's methods. The SDK passes them by position or by name."""
 
 
-def question_of(given: dict[str, Any], model: str, source: object) -> Question:
-    """Return the question, given a request's arguments by name and the agent's `instructions`."""
+def question_of(given: dict[str, Any], model: str) -> Question:
+    """Return the question, given a request's arguments by name."""
     items = given["input"]
     schema = given["output_schema"]
     items = [{"role": "user", "content": items}] if isinstance(items, str) else [*map(dict, items)]
@@ -36,7 +36,6 @@ def question_of(given: dict[str, Any], model: str, source: object) -> Question:
     summary, _ = agents.get_conversation_history_wrappers()  # of a handoff; it quotes tool results
     return Question(
         instructions=[given["system_instructions"] or "", *fixed],
-        sources=[source, *fixed],
         length=len(items),
         prompt=list(_texts_of(items, "user")),
         replies=[text for text in _texts_of(items, "assistant") if summary not in text]
@@ -44,7 +43,6 @@ def question_of(given: dict[str, Any], model: str, source: object) -> Question:
         output=[] if is_text else [signature("", schema.json_schema())],
         tools={name: signature(name, each) for name, each in tools.items()},
         model=model,
-        called={item["name"] for item in called},
     )
 
 

@@ -33,7 +33,6 @@ def question_of(request: durable_exec.ModelRequestParams, model: str) -> Questio
     return Question(
         instructions=[x.content for x in system]
         + [x.content for x in given.instruction_parts or ()],
-        sources=_sources_of(request, [x.content for x in system]),
         length=len(history),
         prompt=[y for x in parts if isinstance(x, messages.UserPromptPart) for y in _texts_of(x)],
         replies=[x.content for x in parts if isinstance(x, messages.TextPart)]
@@ -41,7 +40,6 @@ def question_of(request: durable_exec.ModelRequestParams, model: str) -> Questio
         output=_output_signatures(given),
         tools={x.name: signature(x.name, x.parameters_json_schema) for x in given.function_tools},
         model=model,
-        called={part.tool_name for part in parts if isinstance(part, messages.ToolCallPart)},
         is_correction=any(getattr(x, "retry", None) for each in history[-1:] for x in each.parts),
     )
 
@@ -50,19 +48,6 @@ def _output_signatures(given: ModelRequestParameters) -> list[str]:
     schemas = [tool.parameters_json_schema for tool in given.output_tools]
     schemas += [given.output_object.json_schema] if given.output_object and not schemas else []
     return [signature("", schema) for schema in schemas]
-
-
-def _sources_of(request: durable_exec.ModelRequestParams, system: list[str]) -> list[object]:
-    """An agent has no public list of its functions. Without one, any other text is a mismatch."""
-    agent: Any = request.run_context.agent
-    parts = request.model_request_parameters.instruction_parts or ()
-    try:
-        declared = [x.instruction for x in (*agent._instructions, *agent._cap_instructions)]
-        functions = [x.function for x in agent._system_prompt_functions]
-        declared += [*agent._system_prompts, *functions] if functions else system
-    except AttributeError:
-        return []
-    return [*declared, *(x.content for x in parts if not x.dynamic)]
 
 
 def tools_called_in(answer: dict[str, Any]) -> list[object]:

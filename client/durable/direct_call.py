@@ -30,7 +30,7 @@ async def call_handler(
             return await plain(partial(call_plain, handler.function, context))
         # Middleware may have started this task, and its time limits are not the handler's.
         mark_as_root()
-        context.handler = handler.function
+        context.begin_replay()
         return await handler.function(context)
 
     CURRENT.set(context)

@@ -29,6 +29,7 @@ from timeball.client.handlers.enqueue_log import Enqueues
 from timeball.client.handlers.limit_methods import RunLimits
 from timeball.client.messages import Delivery, NewStep, StepContext, clip
 from timeball.client.messages.durations import duration_first, either
+from timeball.client.messages.internal_records import is_internal
 from timeball.client.runtime.mistakes import is_called_by_user, report_to_test
 from timeball.client.runtime.running import EXECUTION
 from timeball.client.workflows.follow_ups import FollowUp, FollowUps
@@ -242,7 +243,6 @@ class _WorkerSide(HasDurable):
         """The jobs that the handler has enqueued, once there are any."""
         self.task_call: tuple[Any, Mapping[str, Any]] | None = None
         """The `Parameters` of the task, and the arguments that it has got."""
-        self.handler: object = None
         """The function that is called with this context."""
         self._signals: dict[str, Signal] | None = None
 
@@ -254,6 +254,16 @@ class _WorkerSide(HasDurable):
             if name not in self._signals:
                 self._signals[name] = Signal()
             return self._signals[name]
+
+    def begin_replay(self) -> None:
+        """Create `durable` if calls are stored, so that a handler which makes none is checked."""
+        table = self.delivery.durable
+        if table is None or BATCH_NOTE in self.notes:
+            return
+        for each in table.checkpoints:
+            if not is_internal(each.name):
+                self.start_durable()
+                return
 
     def start_durable(self) -> Durable:
         """Return `durable`, which is created on first use."""

@@ -104,7 +104,8 @@ def call_plain(function: Handler, context: ExecutionContext) -> object:
     timed-out handler is found by this frame's variable `context`; see `timeouts.py`.
     """
     CURRENT.set(context)
-    context.handler = function
+    if context.delivery.durable is not None:
+        context.begin_replay()
     # This tells a durable run which thread is its own, and a stopped worker that it still runs.
     HANDLER_THREADS[context] = threading.current_thread()
     try:

@@ -55,8 +55,6 @@ def task(
     soft_timeout_ms: Duration | None = None,
     sensitive: Sequence[str] | None = (),
     wait_for_worker: timedelta | None = None,
-    revision: int | str | None = None,
-    strict_replay: bool = False,
     strict_retry: bool = False,
     check_arguments: CheckArguments = "strict",
     **options: Unpack[TaskOptions],
@@ -84,10 +82,6 @@ def task(
             They are still stored as they are.
         wait_for_worker: How long a job whose argument names do not fit the function waits for a
             worker with other code, before its attempts fail. Default: an hour.
-        revision: Says whether the code of a durable task has changed: a replay that differs from
-            the calls that another revision has stored is refused. Default: a digest of its source.
-        strict_replay: Refuse a replay that differs from the stored calls even if the task's code is
-            the same, as when a prompt has live data. Default: it goes on with a warning.
         strict_retry: Retry nothing but `retry_on`, which then defaults to `()`: neither a hard
             timeout, nor an error of a hook, nor a crash of the task's own process.
         check_arguments: With "warn", a plain argument or result that does not fit its annotation
@@ -110,8 +104,6 @@ def task(
         soft_timeout_ms=either("soft_timeout", soft_timeout, soft_timeout_ms),
         sensitive=sensitive,
         wait_for_worker=wait_for_worker,
-        revision=revision,
-        strict_replay=strict_replay,
         strict_retry=strict_retry,
         check_arguments=check_arguments,
     )

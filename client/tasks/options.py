@@ -72,8 +72,6 @@ class _OtherRunSettings(TypedDict, total=False):
     check_result: bool
     soft_timeout_ms: Duration | None
     wait_for_worker: timedelta | None
-    revision: int | str | None
-    strict_replay: bool
     strict_retry: bool
     check_arguments: CheckArguments
 

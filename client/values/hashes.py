@@ -3,8 +3,7 @@
 It is the same in every process and release. Values that may differ between two runs of correct code
 are left out: times, floats, and objects that are no built-in values or records.
 
-The *exact hash* covers those. A call whose hash matches is the same call, and gets a warning if its
-exact hash differs.
+The *exact hash* covers those. A call whose hash matches is the same call, whatever its exact hash.
 
 The *canonical hashes* leave out the fields of records that have their defaults. They are stored
 beside the others, which workers of earlier releases compare.
@@ -37,6 +36,7 @@ _MAX_DEFAULTS = 64
 _SLICE = 65_536
 _LEFT_OUT = "?"
 _TIME = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d[\d:.+Z-]*)?")
+_ENDS_WITH_DATE = re.compile(r"\d{4}-\d\d-\d\d\Z")
 _AS_NUMBERS = frozenset({int, bool, type(None)})
 _AS_TEXTS = (UUID, Decimal, PurePath)
 _SINGLE = (enum.Enum, str, int, type(None), bytes, bytearray, *_AS_TEXTS)
@@ -139,12 +139,14 @@ def _arguments_of(payload: Any) -> list[Any]:
     return sorted(args.items()) if isinstance(args, dict) else [args]
 
 
-def exact_hash_of(arguments: Iterable[object]) -> int:
+def exact_hash_of(arguments: Iterable[object], only_dates: bool = False) -> int:
     """Hash the parts of the arguments that `hash_of` leaves out; 0 if there are none."""
     found: list[str] = []
     for argument in arguments:
         with suppress(Exception):  # it is cyclic, or the user's class raises
             found += _left_out([argument], [_MAX_PARTS], 0)[0]
+    if only_dates and found:
+        found = list(filter(_ENDS_WITH_DATE.search, found))
     return hash_of(",".join(found), ()) if found else 0
 
 

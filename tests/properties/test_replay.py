@@ -370,8 +370,7 @@ async def echo(world: int) -> None:
         await request.reply(request.value)
 
 
-# A fault stands for a deploy although no code changes, so every difference must be refused.
-@task(retry=Retry(max_attempts=3, initial_ms=10, max_ms=10), strict_replay=True)
+@task(retry=Retry(max_attempts=3, initial_ms=10, max_ms=10))
 async def interpret(number: int) -> dict[str, object]:
     world, run = WORLDS[number], current_execution()
     world.begin_run(run)

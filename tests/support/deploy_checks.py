@@ -13,7 +13,7 @@ DAY = timedelta(days=1)
 def release(function, app=None, **options):
     """Return a function as the task "order" of a new app. Its variables may stand for a deploy."""
     retry = Retry(initial_ms=10**8, max_ms=10**8)
-    defaults = {"name": "order", "retry": retry, "strict_replay": True}
+    defaults = {"name": "order", "retry": retry}
     return (app or App("shop")).task(**defaults | options)(function)
 
 

@@ -125,7 +125,6 @@ TIERS = {
         "unit/cluster/api/durable/test_released_memory.py::test_a_node_frees_the_values",
         "unit/cluster/state/test_state_outage.py::test_retries_after_a_mass_failure",
         # These need other versions of Python.
-        "unit/client/durable/test_code_digest.py::test_the_digest_is_the_same_in_every_release",
         "unit/client/durable/test_introspection.py",
     ),
 }

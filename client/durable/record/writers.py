@@ -54,8 +54,6 @@ class RunWriter(NamedTuple):
     """Whether it needs only the name and kind of a call, so no function runs; see `dry_replay`."""
     on_call: Callable[[DurableCall], None] | None = None
     """Gets each call once it has its numbered name and its hash."""
-    is_real_time: bool = False
-    """Whether slow work belongs in a thread. In virtual time, that would only reorder events."""
     clock_lag_s: float = 0.0
     """How old a reading of `clock` may be. A wait adds this, so that it never ends early."""
 

@@ -32,8 +32,6 @@ class Scopes:
         self._open: dict[Scope, object] = {}
         """Oldest first, with the asyncio task or the thread that has entered each."""
         self._numbers: defaultdict[str, Iterator[int]] = defaultdict(lambda: count(1))
-        self.series: dict[str, str] = {}
-        """For each result of `next_name`, the name that it numbers. Both have their scope."""
 
     def rewind(self) -> None:
         """Let `next_name` count from the start."""
@@ -43,9 +41,7 @@ class Scopes:
         """Return "name", then "name 2" and so on. It skips one that was asked for as it is."""
         number = next(self._numbers[self.qualify(name)])
         # "name 2" is counted too, so that a task which asks for that very name gets another.
-        numbered = name if number == 1 else self.next_name(f"{name} {number}")
-        self.series[self.qualify(numbered)] = self.qualify(name)
-        return numbered
+        return name if number == 1 else self.next_name(f"{name} {number}")
 
     @property
     def current(self) -> Scope | None:
@@ -57,6 +53,11 @@ class Scopes:
     def branches(self) -> list[object]:
         """The asyncio tasks and the threads that have entered the open scopes."""
         return list(self._open.values())
+
+    @property
+    def has_passive(self) -> bool:
+        """Whether a passive scope is open."""
+        return any(scope.is_passive for scope in list(self._open))
 
     def branch_of(self, scope: Scope | None) -> object:
         """Return the asyncio task or the thread that has entered a scope, if it is open."""

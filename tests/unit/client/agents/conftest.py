@@ -28,9 +28,3 @@ def jobs(request):
     marker = request.node.get_closest_marker("timeball")
     with RecordingCluster(raise_errors=False, **(marker.kwargs if marker else {})) as cluster:
         yield Jobs(cluster)
-
-
-@pytest.fixture
-def strict_replay(jobs):
-    """Refuse every difference, for a test in which a variable stands for a deploy."""
-    jobs.options["strict_replay"] = True

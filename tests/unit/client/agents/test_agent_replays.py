@@ -122,7 +122,6 @@ def test_the_function_that_makes_an_output_from_tools_runs_once(jobs, model):
 
 
 @pytest.mark.parametrize("retries", [False, True])
-@pytest.mark.usefixtures("strict_replay")
 def test_a_node_cannot_swallow_a_mismatch(jobs, model, retries):
     chat, today = durable(langgraph_shop.model_at(model.url)), "2030-01-01"
     chat = chat.with_retry(wait_exponential_jitter=False) if retries else chat

@@ -15,8 +15,6 @@ from support.agents.frameworks import FRAMEWORKS, langgraph, pydantic_ai
 from support.agents.model_server import Call, Refuse, Say
 from timeball.client import CheckpointMismatch, current_execution, current_sync_client
 
-pytestmark = pytest.mark.usefixtures("strict_replay")
-
 
 class UnclosedClient:
     def __del__(self):

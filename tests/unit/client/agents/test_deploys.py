@@ -27,7 +27,6 @@ from timeball.client import (
 from timeball.client.agents import uses_durable_calls
 from timeball.client.messages import CheckpointWrite, Suspension
 
-pytestmark = pytest.mark.usefixtures("strict_replay")
 RECORDED = ROOT / "tests/compatibility/suspended-agents-0.16.0.json"
 WITH_SEAT = create_model("Flight", number=int, seat=str)
 STRICTER = create_model("Flight", number=(int, Field(gt=2)))

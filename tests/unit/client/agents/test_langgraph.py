@@ -355,7 +355,6 @@ def test_concurrent_calls_with_equal_prompts_keep_their_answers(jobs, model):
     assert seen[1:] == [seen[0]]
 
 
-@pytest.mark.usefixtures("strict_replay")
 def test_a_node_that_skips_a_concurrent_call_is_refused_before_the_next_node(jobs, model, effects):
     chat, items = durable(model_at(model.url)).with_config(tags=["nostream"]), ["a", "b"]
 

@@ -387,7 +387,6 @@ def test_a_replay_does_not_repeat_the_sdks_own_retries(jobs, model, run):
 
 
 @pytest.mark.parametrize("run", [Runner.run, run_streamed])
-@pytest.mark.usefixtures("strict_replay")
 def test_a_later_run_does_not_get_the_answers_to_another_prompt(jobs, model, effects, run):
     model.script += [Say(), Say()]
 

@@ -70,7 +70,6 @@ def test_checkpointed_instructions_give_no_warning(jobs, model, framework):
 
 @pytest.mark.parametrize("change", ["code", "constant"])
 @pytest.mark.parametrize("framework", [*FRAMEWORKS, system_prompt])
-@pytest.mark.usefixtures("strict_replay")
 def test_a_changed_function_for_instructions_is_a_mismatch(jobs, model, framework, change):
     role, versions = "Translate", [lambda _, __=None: f"{role} it.", lambda _, __=None: f"{role}!"]
     wait_after(jobs, model, lambda: framework(model.url, versions[0])())
@@ -95,7 +94,6 @@ def test_runs_that_differ_only_in_computed_instructions_must_not_shift(jobs, mod
 
 @pytest.mark.parametrize("instructions", ["Sell.", None])
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-@pytest.mark.usefixtures("strict_replay")
 def test_an_unused_tool_may_go_if_the_agent_has_instructions(jobs, model, framework, instructions):
     def call_support() -> None:
         """Offered during office hours, or by an MCP server."""
@@ -108,7 +106,6 @@ def test_an_unused_tool_may_go_if_the_agent_has_instructions(jobs, model, framew
 
 @pytest.mark.parametrize(("key", "result"), [("id", "another prompt"), ("sig", "succeeded")])
 @pytest.mark.parametrize("framework", [pydantic_ai, openai_agents])
-@pytest.mark.usefixtures("strict_replay")
 def test_the_query_of_a_url_counts_unless_it_is_signed(jobs, model, framework, key, result):
     def ask():
         url = f"{model.url}/scan.png?{key}={len(model.requests)}"
@@ -133,7 +130,6 @@ def test_the_address_of_an_object_is_no_part_of_a_question(jobs, model):
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-@pytest.mark.usefixtures("strict_replay")
 def test_an_agent_that_is_added_last_does_not_get_the_old_approval(jobs, model, framework):
     async def plan():
         for role in roles:
@@ -147,7 +143,6 @@ def test_an_agent_that_is_added_last_does_not_get_the_old_approval(jobs, model, 
     assert (jobs.job.state(), len(model.requests)) == ("dead", 1)
 
 
-@pytest.mark.usefixtures("strict_replay")
 def test_an_agent_in_a_waiting_tool_is_not_replaced(jobs, model):
     @uses_durable_calls
     async def book() -> None:
@@ -162,7 +157,6 @@ def test_an_agent_in_a_waiting_tool_is_not_replaced(jobs, model):
 
 
 @pytest.mark.parametrize("later", [["choose"], ["plan", "revise"]], ids=["renamed", "added"])
-@pytest.mark.usefixtures("strict_replay")
 def test_a_new_node_does_not_get_the_old_approval(jobs, model, later):
     async def plan(_):
         return {"messages": [await chat.ainvoke("Find a flight.")]}
@@ -215,7 +209,6 @@ def test_a_configurable_model_that_cannot_be_intercepted_is_refused(monkeypatch)
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-@pytest.mark.usefixtures("strict_replay")
 def test_the_id_of_an_order_is_part_of_a_question(jobs, model, framework):
     wait_after(jobs, model, lambda: framework(model.url)(f"Refund Order(id='{uuid.uuid4()}')."))
     assert "another prompt" in replay(jobs, model)
@@ -236,7 +229,6 @@ def test_a_run_whose_answer_an_added_run_has_taken_is_a_mismatch(jobs, model):
 
 @pytest.mark.parametrize(("later", "result"), [("AZ 1?", "succeeded"), ("AZ 2?", "assistant")])
 @pytest.mark.parametrize("framework", ["pydantic_ai", "openai_agents", "langgraph"])
-@pytest.mark.usefixtures("strict_replay")
 def test_assistant_messages_are_part_of_a_question(jobs, model, framework, later, result):
     def ask():
         history = [{"role": "assistant", "content": offer}, {"role": "user", "content": "Yes."}]

@@ -68,8 +68,8 @@ class Program:
 
         body = self.body
         if self._form in ("plain", "pool"):
-            body = task(name="plain", retry=RETRY, strict_replay=True)(lambda: self.plain())
-        async with started(body, deliver, strict_replay=True) as execution:
+            body = task(name="plain", retry=RETRY)(lambda: self.plain())
+        async with started(body, deliver) as execution:
             for _ in range(approvals):
                 await execution.send("approval")
             await asyncio.sleep(60)
@@ -240,7 +240,7 @@ async def test_a_receive_on_another_line_does_not_get_the_message_of_a_removed_o
         return await run.receive("answer")
 
     is_deployed = False
-    async with started(body, strict_replay=True) as execution:
+    async with started(body) as execution:
         await execution.send("answer", "name")
         await asyncio.sleep(60)
         is_deployed = True
