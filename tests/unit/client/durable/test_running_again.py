@@ -6,7 +6,15 @@ from datetime import timedelta
 
 import pytest
 
-from timeball.client import Conflict, InvalidRequest, NonRetryable, Worker, current_execution, task
+from timeball.client import (
+    Conflict,
+    InvalidRequest,
+    NonRetryable,
+    Worker,
+    Workflow,
+    current_execution,
+    task,
+)
 from timeball.client.testing import VirtualCluster
 
 HOUR = timedelta(hours=1)
@@ -177,3 +185,15 @@ async def test_an_old_approval_answers_a_new_draft_only_by_choice(how, checkpoin
         if "Bob" in result:
             await again.send_message("approval", "Bob")
         assert await again.result() == result
+
+
+async def test_a_cancelled_step_resumes_when_its_workflow_is_retried():
+    async with started(article) as (cluster, client, _):
+        done.clear()
+        flow = await Workflow(order.step()).submit(client)
+        await asyncio.sleep(10)
+        await flow.cancel()
+        await asyncio.sleep(10)
+        await flow.retry()
+        await finish(cluster)
+        assert done == ["charge", "ship"]

@@ -420,11 +420,10 @@ class InTransaction(TestCase):
             done = cluster.client().erase_jobs(args={"customer": 7})
         assert (done.erased, done.uncertain) == ([erased.id], [])
 
-    def test_checkpoint_that_writes_in_the_transaction_of_its_task_is_warned_of(self):
-        with ImmediateCluster(), self.assertLogs("timeball", "WARNING") as logs:
+    def test_checkpoint_that_writes_in_the_transaction_of_its_task_fails(self):
+        expected = "checkpoint 'add' has left uncommitted writes in a Django atomic()"
+        with ImmediateCluster(), self.assertRaisesMessage(Exception, expected):
             add_in_checkpoint.enqueue(True).result()
-        (warning,) = logs.output
-        assert "checkpoint 'add' has left uncommitted writes in a Django atomic()" in warning
 
     def test_checkpoint_that_commits_its_writes_causes_no_warning(self):
         with ImmediateCluster(), self.assertNoLogs("timeball", "WARNING"):
