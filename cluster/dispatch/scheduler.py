@@ -130,7 +130,7 @@ class Scheduler(SchedulerHooks):
         self.rosters = Rosters(
             context.state,
             workers=self.workers,
-            filed_by=self.ready.rosters,
+            ready=self.ready,
             refile=self._refile,
             renew=self.claims.renew,
         )
@@ -324,8 +324,13 @@ class Scheduler(SchedulerHooks):
                 instant = [one for one in instant if one.job.queue not in short_queues]
             if self.ready.rosters or self.ready.unlike:
                 instant = [x for x in instant if self.ready.needs(x) == needs_of(x, x.version)]
+            elif self.ready.owners:
+                instant = [x for x in instant if not self._needs_app_tag(x.job)]
             if instant:
                 yield instant
+
+    def _needs_app_tag(self, job: Job) -> bool:
+        return self.ready.needs_app_tag(job.queue, job.options.task, job.options.app)
 
     def allows_gathering(self, queue: str) -> bool:
         """Whether a worker that delays its next claim delays only jobs that were just enqueued.

@@ -80,7 +80,7 @@ async def _scan(
         if is_misfit:  # the active code will decline it
             codes = [UNLIKE_TAG + one.code for one in roster.able(needs, roster.active)]
             # This asks who is left once each active code has declined it, which adds such a tag.
-            needs = roster.needs((tuple(sorted({*needs[0], *codes})), needs[1]), "")
+            needs = roster.needs((tuple(sorted({*needs[0], *codes})), needs[1]))
         able = roster.able(needs, roster.replaced) if needs[1].endswith(LEFTOVER) else []
         return {x for one in able for x in one.versions if x in state.draining_versions}
 
@@ -94,7 +94,8 @@ async def _scan(
 
     async for step in _future_steps(services, set(rosters)):
         if step.queue in rosters and (options := step.options) and options.task:
-            needs = rosters[step.queue].needs((options.requires, options.task), options.app)
+            own = (options.requires, options.task)
+            needs = ready.unpinned_needs(step.queue, own, options.app)
             count(step.queue, options.task, needs, step.payload)
     after: tuple[int, int] | None = (0, 0)
     # Job ids derive from log indexes. This bound lets the scan end while new jobs keep arriving.

@@ -5,7 +5,7 @@
 | is pinned | `version:shop@1.4` | `order (shop@1.4)` |
 | only a draining version can take | | `order (draining)` |
 | was declined | `unlike:CODE` | `order` |
-| has a task name that two apps use | `of-app:shop` | `order` |
+| has a task that another app has | `of-app:shop` | `order` |
 
 Tags alone cannot keep a claim from jobs that require none. So the claim of a draining version lacks
 the plain task names. `roster` decides what an execution needs, and what a claim offers.

@@ -22,7 +22,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from timeball.cluster.dispatch.claims.lanes import Lane, Needs, QueueLanes
-from timeball.cluster.dispatch.claims.needs import needs_of
+from timeball.cluster.dispatch.claims.needs import APP_TAG, needs_of
 from timeball.cluster.dispatch.claims.room_blocked import RoomBlocked
 from timeball.cluster.dispatch.claims.roster import Roster
 from timeball.cluster.state.apply.queues import is_resumption
@@ -72,6 +72,10 @@ class ReadyWork:
         """The further tags that declined executions require; see `declines`."""
         self.rosters: dict[str, Roster] = {}
         """The workers of each queue in which needs depend on them, as during some deploys."""
+        self.owners: dict[str, dict[str, frozenset[str]]] = {}
+        """`Roster.owners` of each queue that has workers with apps."""
+        self._apps: dict[str, set[str]] = {}
+        """By queue, the apps of the executions that may be filed there."""
         self.keyed: dict[str, dict[Needs, dict[tuple[str, KeyRight], int]]] = {}
         """The ready executions outside lanes, by queue, needs, concurrency key and right to it.
 
@@ -87,14 +91,46 @@ class ReadyWork:
         if self.unlike and execution in self.unlike:
             tags, task = needs
             needs = tuple(sorted(tags + self.unlike[execution])), task
-        if self.rosters and not version:  # a pinned version already says which workers may take it
-            return self.unpinned_needs(execution.job.queue, needs, execution.job.options.app)
+        if version:  # a pinned version already says which workers may take it
+            return needs
+        app = execution.job.options.app
+        if app or self.rosters:
+            return self.unpinned_needs(execution.job.queue, needs, app)
         return needs
 
     def unpinned_needs(self, queue: str, own: Needs, app: str) -> Needs:
-        """Add what the queue's workers imply to a job's own needs; see `Roster.needs`."""
+        """Add what the queue's workers imply to a job's own needs; see `Roster`."""
+        if app:
+            apps = self._apps.get(queue)
+            if apps is None:
+                apps = self._apps[queue] = set()
+            apps.add(app)
+            if self.needs_app_tag(queue, own[1], app):
+                own = tuple(sorted({*own[0], APP_TAG + app})), own[1]
         roster = self.rosters.get(queue)
-        return own if roster is None else roster.needs(own, app)
+        return own if roster is None else roster.needs(own)
+
+    def needs_app_tag(self, queue: str, task: str, app: str) -> bool:
+        """Return whether a worker of another app has the task of an app's job."""
+        by_task = self.owners.get(queue)
+        if by_task is None or not app:
+            return False
+        owners = by_task.get(task)
+        return owners is not None and app not in owners
+
+    def set_owners(self, queue: str, owners: dict[str, frozenset[str]]) -> frozenset[str]:
+        """Set a queue's `owners`, and return the tasks whose executions may be misfiled now."""
+        old = self.owners.pop(queue, {})
+        if owners:
+            self.owners[queue] = owners
+        if old == owners:
+            return NOTHING
+        apps = frozenset(self._apps.get(queue, set()))
+        # A task that no worker has yet keeps no app from it.
+        misfiled = [
+            x for x in old | owners if apps & old.get(x, apps) != apps & owners.get(x, apps)
+        ]
+        return frozenset(misfiled)
 
     def push(self, executions: Iterable[Execution]) -> Iterable[str]:
         """Add due executions that are in no lane, and return the names of their queues."""
@@ -307,6 +343,8 @@ class ReadyWork:
         if len(self._queues) > _IDLE_QUEUES_KEPT and not ready:
             del self._queues[name]
             self._resumptions.pop(name, None)
+            if name not in self.lanes:
+                self._apps.pop(name, None)
 
     def _discard_from(
         self, ready: FairQueue[Execution] | None, executions: Iterable[Execution]

@@ -4,11 +4,12 @@ A worker takes a job if all of these hold:
 
 - It has the job's task, the tags that the job requires, and the version that the job is pinned to.
 - Its code has not declined the job's arguments.
-- It belongs to the job's app, if workers of that app have the task and the tags too.
+- It belongs to the job's app, or offers that app's tag, or names no app.
 - Its version is not draining, or the job is pinned to it, or the job is a *leftover*: the app has
   an active version, but no active worker can take the job.
 
-The last two depend on the other workers of the queue, including those that have scaled to zero.
+The last two depend on the other workers of the queue, including those that have scaled to zero: a
+job requires the tag of its app only if a worker of another app has its task; see `owners`.
 A claim gets an execution if its `offer` covers the execution's `needs`. `takes` compares the same
 two, so the slots, "drained" and the reports of stuck work agree with the claims.
 
@@ -123,7 +124,7 @@ class Roster:
             for one in self.draining
             if one.app_names & active_apps and (one.fleet, one.tasks, one.code) not in covered
         }
-        self._needs: dict[tuple[Needs, str], Needs] = {}
+        self._needs: dict[Needs, Needs] = {}
 
     @cached_property
     def shared_tasks(self) -> dict[str, frozenset[str]]:
@@ -141,33 +142,29 @@ class Roster:
         return NOTHING.union(*self.shared_tasks.values())
 
     @cached_property
-    def owners(self) -> set[Profile]:
-        """What decides which app gets a job of a shared task. A routine deploy changes none."""
-        shared = frozenset(self.shared_tasks)
-        return {
-            Profile(tasks, one.plain_tags, one.apps)
-            for one in self._known
-            if one.apps and (tasks := shared & (one.tasks or NOTHING))
-        }
+    def owners(self) -> dict[str, frozenset[str]]:
+        """For each task, the apps that all its workers have, apart from those that name none.
 
-    def _is_owner(self, app: str, needs: Needs) -> bool:
-        """An app may send jobs to another's workers by a tag that its own lack."""
-        tags = tuple(tag for tag in needs[0] if not tag.startswith((UNLIKE_TAG, VERSION_TAG)))
-        return any(app in one.apps for one in self.able((tags, needs[1]), self.owners))
+        A job of such an app needs no tag, so a queue with one app pays nothing for the rule.
+        """
+        found: dict[str, frozenset[str]] = {}
+        for apps, tasks in {(one.apps, one.tasks) for one in self._known if one.apps}:
+            for task in tasks or ():
+                found[task] = apps & found[task] if task in found else apps
+        return found
 
-    def needs(self, own: Needs, app: str) -> Needs:
-        """Add what depends on the workers to the needs of an unpinned execution of `app`."""
-        if (needs := self._needs.get((own, app))) is None:
-            tags, task = needs = own
-            if task in self.shared_tasks and self._is_owner(app, own):
-                needs = tuple(sorted({*tags, APP_TAG + app})), task
+    def needs(self, own: Needs) -> Needs:
+        """Return the needs of an unpinned execution, which differ if it is a leftover."""
+        if (needs := self._needs.get(own)) is None:
+            needs = own
+            task = own[1]
             leftover = needs[0], task + LEFTOVER
             has_taker = self.any_takes(needs, self.active)
             # A draining version gets only what no active one can run, or it would never drain.
             if task and not has_taker and self.able(leftover, self.replaced):
                 needs = leftover
             if len(self._needs) < _MAX_CACHED:
-                self._needs[own, app] = needs
+                self._needs[own] = needs
         return needs
 
     def offer(self, profile: Profile) -> tuple[frozenset[str], Tasks]:

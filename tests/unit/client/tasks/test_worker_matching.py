@@ -97,30 +97,53 @@ async def test_all_kinds_of_jobs_wait_for_their_app_while_it_has_no_worker(clust
         assert renamed.counts["completed"] == 8
 
 
-async def test_app_without_workers_enqueues_for_another_app_which_logs_it_once(cluster, caplog):
-    async with worker(cluster, sender("crm")):
-        for _ in range(2):
-            assert await results([await sender("web").aenqueue()]) == {"crm"}
-    assert caplog.text.count("jobs that app 'web' has enqueued") == 1
+@pytest.mark.parametrize("is_first", [True, False])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"delay": SECOND},
+        {"concurrency_key": "ann"},
+        {"debounce": Debounce(delay=SECOND, key="all")},
+    ],
+)
+async def test_job_waits_for_an_app_that_has_never_had_a_worker(cluster, options, is_first):
+    blog, shop = (sender(app).with_options(**options) for app in ("blog", "shop"))
+    jobs = [await blog.aenqueue() for _ in range(3)] if is_first else []
+    async with worker(cluster, shop):
+        await cluster.advance(5 * SECOND)
+        jobs.append(await blog.aenqueue())
+        await cluster.advance(5 * SECOND)
+        assert {await job.state() for job in jobs} == {"scheduled"}
+        async with worker(cluster, blog):
+            assert await results(jobs) == {"blog"}
+        assert await results([await shop.aenqueue()]) == {"shop"}
 
 
-async def test_tag_says_that_another_apps_jobs_are_meant(cluster, caplog):
+async def test_own_jobs_pass_a_backlog_of_another_app(cluster):
+    blog, shop = sender("blog"), sender("shop")
+    await blog.aenqueue_many([()] * 1_500)
+    own = await shop.aenqueue()
+    async with worker(cluster, shop) as running:
+        assert await results([own]) == {"shop"}
+        assert running.counts["claimed"] == 1
+
+
+async def test_tag_says_that_another_apps_jobs_are_meant(cluster):
     async with worker(cluster, sender("crm"), tags=["of-app:web"]):
         assert await results([await sender("web").aenqueue()]) == {"crm"}
-    assert "has enqueued" not in caplog.text
 
 
 async def test_app_sends_jobs_to_another_by_a_tag_that_its_own_workers_lack(cluster):
     web, models = sender("web", requires=["gpu"]), sender("models")
-    async with worker(cluster, web):
-        async with worker(cluster, models, tags=["gpu"]):
-            assert await results([await web.aenqueue()]) == {"models"}
-        await cluster.client().pause_queue("default")
-        job = await web.aenqueue()
-        await run_briefly(cluster, web, tags=["gpu"])
-        await cluster.client().resume_queue("default")
-        await run_briefly(cluster, models, web, tags=["gpu"])
-        assert await results([job]) == {"web"}
+    async with worker(cluster, web), worker(cluster, models, tags=["gpu", "of-app:web"]):
+        assert await results([await web.aenqueue()]) == {"models"}
+
+
+async def test_worker_without_an_app_takes_the_jobs_of_any(cluster):
+    await sender("web").aenqueue()
+    claimed = await cluster.client().claim(worker="node", tasks=["send"], wait_ms=1_000)
+    assert len(claimed.executions) == 1
 
 
 async def test_schedule_file_keeps_the_app_of_a_job_that_it_adopts(cluster):
