@@ -17,7 +17,6 @@ from timeball.client.cron.parser import NICKNAMES, parse_fields
 from timeball.client.cron.rrules import rrule_hint
 from timeball.client.cron.surprises import nth_weekdays
 from timeball.client.errors import InvalidRequest
-from timeball.client.messages.warnings import named_days
 
 _CYCLES = (range(60), range(60), range(24), range(1, 32), range(1, 13), range(7))
 """The values of each field, from the second to the day of week."""
@@ -28,7 +27,13 @@ _NAMES = {_MONTH: tuple(map(str.lower, MONTHS)), _DAY_OF_WEEK: tuple(map(str.low
 
 _SPAN = re.compile(r"(?:\*|(?P<first>\w+)(?:-(?P<last>\w+))?)(?:/(?P<step>[0-9]{1,2}))?", re.ASCII)
 _HASH = re.compile(r"\bH(?:\((\d+)-(\d+)\))?(/\d+)?(?!\w)")
+_DAY_NUMBER = re.compile(r"(?<![#/0-9])[0-9]+")
 _MAX_CITY_CHARS = 40
+_ZONE = re.compile(
+    r"(?:Africa|America|Antarctica|Arctic|Asia|Atlantic|Australia|Brazil|Canada|Chile|Etc|Europe"
+    r"|Indian|Mexico|Pacific|US)/[\w/+-]+|UTC|GMT|[CEW]ET",
+    re.IGNORECASE,
+)
 _OFFSET = re.compile(r"(?:UTC|GMT)?\s*([+-])([0-9]{1,2})(?::?([0-9]{2}))?", re.IGNORECASE)
 
 
@@ -51,6 +56,37 @@ def canonical_expression(text: str, field: str) -> str:
             f"leave out the command: {' '.join(fields[:5])!r}",
         )
     return _rewritten(_without_first_week_idiom(fields)) if len(fields) in (5, 6) else tidy
+
+
+def refuse_quartz_days(text: str, field: str) -> None:
+    """Raise InvalidRequest for an expression that looks like Quartz's and means other days there.
+
+    It looks like Quartz's if its day of month is `?`, or if it has six fields and `#` or `L`.
+    """
+    fields = text.split()
+    if len(fields) not in (5, 6):
+        return
+    *others, days = fields
+    if fields[-3] != "?" and not (len(fields) == 6 and re.search("[#Ll]", days)):
+        return
+    there = _named_days(days, sunday=1)
+    if there is None or there == days or days in ("1-7", "1,2,3,4,5,6,7"):
+        return
+    here = _named_days(days, sunday=0) or days
+    raise InvalidRequest.at(
+        field,
+        "this looks like a Quartz expression, where Sunday is 1, but in cron Sunday is 0; write "
+        f"the days by name: {' '.join([*others, there])!r} for those of Quartz, or "
+        f"{' '.join([*others, here])!r} for those of cron",
+    )
+
+
+def _named_days(days: str, *, sunday: int) -> str | None:
+    """Spell a day-of-week field with names; None if it has a number that the dialect lacks."""
+    if any(len(n) > 2 or not sunday <= int(n) <= 7 for n in _DAY_NUMBER.findall(days)):
+        return None
+    names = _NAMES[_DAY_OF_WEEK]
+    return _DAY_NUMBER.sub(lambda number: names[(int(number[0]) - sunday) % 7][:3], days)
 
 
 def _without_first_week_idiom(fields: list[str]) -> list[str]:
@@ -221,6 +257,8 @@ def _dialect_hint(text: str) -> str:
             f"{prefix[1]}= is a prefix of crontab files and Go's robfig/cron; use the expression "
             f"{prefix[3]!r} and set time_zone to {prefix[2]!r}"
         )
+    if hint := _zone_hint(fields):
+        return hint
     if call := re.fullmatch(r"(cron|rate|at) ?\((.*)\)", text, re.IGNORECASE):
         return f"{call[1]}(...) is AWS EventBridge syntax; {_aws_remedy(call[1].lower(), call[2])}"
     # With the seconds first, these positions are the hour and the month, where `?` is never valid.
@@ -249,6 +287,19 @@ def _dialect_hint(text: str) -> str:
     return ""
 
 
+def _zone_hint(fields: list[str]) -> str:
+    """Give the equivalent of an expression that ends with a zone, as those of Fugit do."""
+    if len(fields) < 2 or not _ZONE.fullmatch(fields[-1]):
+        return ""
+    expression = " ".join(fields[:-1])
+    if not _is_readable(_rewritten(fields[:-1]) if len(fields) in (6, 7) else expression):
+        return ""
+    return (
+        f"an expression has no time zone; use the expression {expression!r} and set time_zone to "
+        f"{fields[-1]!r}"
+    )
+
+
 def _aws_remedy(kind: str, inner: str) -> str:
     if kind == "at":
         return f"use a schedule of type at, with the time {inner!r} and its offset"
@@ -264,7 +315,7 @@ def _aws_remedy(kind: str, inner: str) -> str:
 def _without_year(fields: list[str]) -> str:
     """Give the equivalent of an expression that ends with a year and counts Sunday as 1."""
     *others, days, year = fields
-    days = "sat" if days.upper() == "L" else named_days(days, sunday=1) or days
+    days = "sat" if days.upper() == "L" else _named_days(days, sunday=1) or days
     bounds = "" if year == "*" else f", and limit it to {year} with start and until"
     return f"use {' '.join([*others, days])!r}{bounds}"
 

@@ -7,7 +7,6 @@ key and cost. The client does the conversion, so it works with nodes of any rele
 from __future__ import annotations
 
 import functools
-import logging
 import math
 import time
 from collections.abc import Callable, Sequence
@@ -19,7 +18,9 @@ from typing import Any, TypeVar, get_args, get_origin
 import msgspec
 from msgspec import UNSET
 
+from timeball.client.definitions.cron_dialects import refuse_quartz_days
 from timeball.client.definitions.named_limits import Limit
+from timeball.client.definitions.schedule_zones import with_zone
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import After, At, JobOptions, JobPut, Request
 from timeball.client.messages import Duration as Duration
@@ -75,9 +76,10 @@ def instant(value: Time, field: str) -> str | int:
                 "pass tzinfo=..., or call .astimezone() for local time",
             )
         if _has_local_mean_time(value):
-            _log_once(
-                f"{field}: the time has the local mean time of {value.tzinfo}, which is off by "
-                "minutes, as with tzinfo=pytz.timezone(...); use a ZoneInfo, or pytz's localize()"
+            raise InvalidRequest.at(
+                field,
+                f"the time has the local mean time of {value.tzinfo}, which is off by minutes, as "
+                "with tzinfo=pytz.timezone(...); use a ZoneInfo, or pytz's localize()",
             )
         try:
             return value.astimezone(UTC).isoformat()
@@ -115,10 +117,11 @@ def zone_name(zone: str | tzinfo, field: str) -> str:
     offset = zone.utcoffset(None)
     # `astimezone()` names the offset as this machine does. One that is meant has no such name.
     if isinstance(zone, timezone) and time.daylight and zone.tzname(None) in time.tzname:
-        _log_once(
-            f"{field}: {zone.tzname(None)} is this machine's present offset from UTC, and not its "
-            "time zone, so local times shift when the clocks change; pass the zone's name, as in "
-            f"{local_time_zone() or 'Europe/Berlin'!r}"
+        raise InvalidRequest.at(
+            field,
+            f"{zone.tzname(None)} is this machine's present offset from UTC, and not its time "
+            "zone, so local times would shift when the clocks change; pass the zone's name, as in "
+            f"{local_time_zone() or 'Europe/Berlin'!r}",
         )
     if offset == timedelta():
         return "UTC"
@@ -127,12 +130,6 @@ def zone_name(zone: str | tzinfo, field: str) -> str:
     raise InvalidRequest.at(
         field, f"{zone!r} has no IANA name; use a ZoneInfo, such as ZoneInfo('Asia/Kolkata')"
     )
-
-
-@functools.lru_cache(maxsize=100)
-def _log_once(text: str) -> None:
-    """A program may put thousands of schedules with the same mistake."""
-    logging.getLogger("timeball.client").warning("%s", text)
 
 
 def normalized(message: T, prefix: str = "") -> T:
@@ -243,7 +240,10 @@ def _reaction(value: Any, field: str) -> Any:
 
 
 def _expression(value: Any, field: str) -> Any:
-    if isinstance(value, str) and (hint := expression_hint(value, field)):
+    if not isinstance(value, str):
+        return value
+    refuse_quartz_days(value, field)
+    if hint := expression_hint(value, field):
         warn_of_mistake(f"{field}: {hint}", category=ScheduleWarning)
     return value
 
@@ -312,6 +312,7 @@ def _schedule(value: Any, field: str) -> Any:
             "timestamp, After(...) for a delay, Every(...) for an interval or Cron(...) for a cron "
             f"expression{spelling_hint(value)}",
         )
+    value = with_zone(value, None)
     if hint := month_day_hint(value):
         warn_of_mistake(f"{field}.{hint}", kind="month day", category=ScheduleWarning)
     return _nested(value, field)

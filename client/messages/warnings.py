@@ -5,7 +5,6 @@ Nodes put these warnings in their responses. The client runs the same checks bef
 
 from __future__ import annotations
 
-import re
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
@@ -24,9 +23,6 @@ SCHEDULE_FIELDS = frozenset({"schedule", "schedules", "exclude"})
 """Fields that hold schedules or their parts."""
 EPOCH_SECONDS = range(946_684_800, 10**11)
 """As milliseconds these numbers are dates in 1970 to 1973; as seconds, in 2000 or later."""
-
-_DAYS = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
-_DAY_NUMBER = re.compile(r"(?<![#/0-9])[0-9]+")
 
 
 def warnings_for(request: Request, prefix: str = "") -> list[str]:
@@ -89,50 +85,22 @@ def month_day_hint(schedule: object) -> str:
     )
 
 
-def slipping_time(every: Every, zone: str | None) -> str:
-    """Say how an interval of elapsed days loses its time of day in a zone; "" if it does not.
+def loses_time_of_day(every: Every, zone: str | None) -> bool:
+    """Return whether clock changes in a zone move the time of an interval of elapsed days.
 
-    A start with seconds is a reading of the clock, and no time of day that someone chose.
+    A start with seconds is a reading of the clock, and no time of day that someone chose. It may
+    be another at each deploy, which would move the runs of a calendar interval.
     """
     first = counted_from(every)
     if first is not None and zone and not (first.second or first.microsecond):
         with suppress(KeyError, OSError, OverflowError, TypeError, ValueError):  # an unknown zone
             days = (first.astimezone(UTC) + timedelta(each) for each in range(0, 366, 28))
-            was, *others = dict.fromkeys(f"{day.astimezone(ZoneInfo(zone)):%H:%M}" for day in days)
-            if others:
-                return f"counts elapsed time, so clock changes in {zone} move {was} to {others[0]}"
-    return ""
+            return len({day.astimezone(ZoneInfo(zone)).time() for day in days}) > 1
+    return False
 
 
 def expression_hint(expression: str, field: str) -> str:
     """Return a warning about the cron expression in `field`, or "". An exclusion skips no run."""
     from timeball.client.cron.surprises import surprising_days
 
-    return quartz_hint(expression) or ("" if "exclude[" in field else surprising_days(expression))
-
-
-def quartz_hint(expression: str) -> str:
-    """Explain an expression that looks like Quartz's and means other days there; else empty.
-
-    It looks like Quartz's if its day of month is `?`, or if it has six fields and `#` or `L`.
-    """
-    fields = expression.split()
-    if len(fields) not in (5, 6):
-        return ""
-    days = fields[-1]
-    if fields[-3] != "?" and not (len(fields) == 6 and re.search("[#Ll]", days)):
-        return ""
-    there = named_days(days, sunday=1)
-    if there is None or there == days or days in ("1-7", "1,2,3,4,5,6,7"):
-        return ""
-    return (
-        f"this looks like a Quartz expression, where Sunday is 1 and {days} means {there}; here "
-        f"Sunday is 0, so it means {named_days(days, sunday=0)}. Write the days by name"
-    )
-
-
-def named_days(days: str, *, sunday: int) -> str | None:
-    """Spell a day-of-week field with names; None if it has a number that the dialect lacks."""
-    if any(len(n) > 2 or not sunday <= int(n) <= 7 for n in _DAY_NUMBER.findall(days)):
-        return None
-    return _DAY_NUMBER.sub(lambda number: _DAYS[(int(number[0]) - sunday) % 7], days)
+    return "" if "exclude[" in field else surprising_days(expression)

@@ -26,6 +26,7 @@ from timeball.client.messages import (
     Idempotency,
     NewJob,
     Reaction,
+    Recurring,
     Retry,
     Schedule,
     Time,
@@ -34,6 +35,7 @@ from timeball.client.messages.durations import either, with_ms_names
 from timeball.client.messages.options import JobOptionKeywords
 from timeball.client.messages.validation import suggestion, validated
 from timeball.client.tasks.arguments import Parameters
+from timeball.client.tasks.declared_job import undeclarable
 from timeball.client.tasks.time_zones import in_zone_of
 from timeball.client.values.task_aliases import record_aliases
 from timeball.client.values.unchecked import CheckArguments
@@ -179,7 +181,7 @@ def checked_options(
             raise TypeError(f"{caller}: on_end takes a function with @app.task, got {reacting!r}")
         fields["on_end"] = reacting._as_reaction()
     if "schedule" in fields:
-        fields["schedule"] = in_zone_of(app, fields["schedule"], task)
+        fields["schedule"] = in_zone_of(app, fields["schedule"])
     return _with_pin({**options, **fields}, app, task)
 
 
@@ -206,12 +208,32 @@ def _check_retry(retry: object, caller: str) -> None:
         raise TypeError(f"{caller}: retries cannot be unlimited; max_attempts is at most 10,000")
 
 
-def check_schedule(schedule: object, task: str) -> None:
-    """Raise TypeError for a bare value in a decorator: workers would never run that task."""
+def check_schedule(options: Mapping[str, Any], parameters: Parameters, task: str) -> None:
+    """Raise TypeError for a schedule in a decorator on which workers would never run the task."""
+    schedule = options.get("schedule")
     if is_bare_schedule(schedule):
         raise TypeError(
-            f"task {task!r}: schedule takes Every(timedelta(...)), Cron(...), After(...) or "
-            f"At(...), got {schedule!r}{spelling_hint(schedule)}"
+            f"task {task!r}: schedule takes Every(timedelta(...)) or Cron(...), got "
+            f"{schedule!r}{spelling_hint(schedule)}"
+        )
+    if isinstance(schedule, At):
+        raise TypeError(
+            f"task {task!r}: workers start no run for schedule=At(...); to run it once at that "
+            "time, call its put_schedule(NAME, At(...)), or with_options(run_at=...).enqueue()"
+        )
+    if not isinstance(schedule, Recurring):
+        return
+    try:
+        parameters.bind((), {})
+    except TypeError:
+        raise TypeError(
+            f"task {task!r}: schedule= calls it without arguments; give its parameters defaults, "
+            "or remove schedule= and call its declare_schedule(NAME, SCHEDULE, ARGUMENTS...)"
+        ) from None
+    if extra := undeclarable(options):
+        raise TypeError(
+            f"task {task!r}: {extra} does not apply to a schedule; pass {extra}=None, and give it "
+            "to each enqueue with with_options"
         )
 
 

@@ -63,15 +63,13 @@ class Crontab(NamedTuple):
     warnings: list[str]
     left_out: list[CrontabEntry]
     """Lines whose times give no job, such as 31 February."""
-    dropped: list[int]
-    """The numbers of the lines that cron would run, and that become no job."""
 
 
 def read_crontab(source: str, text: str, *, system: bool | None) -> Crontab:
     """Parse a crontab, in which surrogates stand for bytes that are not UTF-8.
 
     A `system` crontab has a user column. With None it has none, but is refused if it seems to.
-    Raises `InvalidFile`.
+    Raises `InvalidFile`, also for a line that cron would run and that can become no job.
     """
     reader = _Reader(source, system)
     problems = []
@@ -123,7 +121,7 @@ class _Reader:
     """Reads lines in order. A variable applies to the jobs below it."""
 
     def __init__(self, source: str, system: bool | None) -> None:
-        self.crontab = Crontab([], [], [], [])
+        self.crontab = Crontab([], [], [])
         self._source = source
         self._system = system
         self._env: dict[str, str] = {}
@@ -169,8 +167,8 @@ class _Reader:
         # MAILTO and MAILFROM stay in the environment, from which `crontab_mail` makes its rules.
         if name in _MAIL and value.strip():
             if not addresses(value):
-                self._warn(f"{name} is not carried over: expected addresses, separated by commas")
-            elif not all("@" in address for address in addresses(value)):
+                raise ValueError(f'{name}: expected addresses, separated by commas, or "" for none')
+            if not all("@" in address for address in addresses(value)):
                 self._warn(f"{name} has no domain: only a local mail server can deliver to it")
         elif name == "TZ":
             self._warn("TZ applies to the commands only; set CRON_TZ to move the schedules")
@@ -181,9 +179,10 @@ class _Reader:
 
     def _add(self, expression: str, rest: str) -> None:
         if expression == "@reboot":
-            # It is no schedule, so it is not `dropped`, and the import still exits with 0.
-            self._warn("@reboot is not carried over: start this command from your init system")
-            return
+            raise ValueError(
+                "Timeball starts nothing at boot: move this @reboot command to your init system, "
+                "or leave only this line in cron, and delete it from the file"
+            )
         user = ""
         if self._system:
             words = re.split("[ \t]+", rest, maxsplit=1)
@@ -219,8 +218,6 @@ class _Reader:
         # A line without a job is kept too: it still shows that this file is the one
         # imported before.
         (self.crontab.entries if times.expression else self.crontab.left_out).append(entry)
-        if times.is_dropped:
-            self.crontab.dropped.append(self._line)
 
     def _read_command(self, text: str) -> tuple[str, str]:
         command, stdin = split_command(text)

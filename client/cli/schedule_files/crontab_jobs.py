@@ -12,6 +12,7 @@ import re
 import unicodedata
 from collections import Counter, defaultdict
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import count
 from typing import NamedTuple
 
@@ -22,9 +23,13 @@ from timeball.client.api.client import Client
 from timeball.client.cli.schedule_files.crontab import CrontabEntry
 from timeball.client.cli.schedule_files.crontab_mail import rule_name
 from timeball.client.cli.schedule_files.upload import FileJob
+from timeball.client.definitions.cron_dialects import canonical_expression
 from timeball.client.definitions.sensitive import names_in
+from timeball.client.errors import InvalidRequest
+from timeball.client.messages.schedules import time_zone_of
 from timeball.client.runners.job_command import Command
 
+_OWNER_PREFIX = "crontab:"
 _MAX_READABLE = 48
 """The rest of a name's 64 characters is for the hash and the number of a repeated command."""
 _PREAMBLE = re.compile(
@@ -44,7 +49,7 @@ class Import(NamedTuple):
     @property
     def owner(self) -> str:
         """The owner of the crontab's jobs."""
-        return f"crontab:{self.name}"
+        return _OWNER_PREFIX + self.name
 
 
 def declare(
@@ -95,6 +100,42 @@ async def with_variables(
         else:
             views.append(view)
     return views
+
+
+async def doubled_lines(
+    client: Client,
+    how: Import,
+    jobs: Sequence[FileJob],
+    in_queue: Sequence[messages.ScheduleView],
+) -> list[str]:
+    """Return a problem for each new job that another crontab of the queue already runs."""
+    names = {view.name for view in in_queue}
+    others: defaultdict[tuple[str, str], list[messages.ScheduleView]] = defaultdict(list)
+    for view in in_queue:
+        if view.owner.startswith(_OWNER_PREFIX) and view.owner != how.owner:
+            others[Command.text_in(view.job.payload), _expression(view)].append(view)
+    problems = []
+    for new in jobs:
+        if new.name in names:
+            continue
+        schedule = new.job.schedule
+        assert isinstance(schedule, messages.Cron)
+        expression = schedule.expression
+        with suppress(InvalidRequest):  # the check of the upload reports it, with its line
+            expression = canonical_expression(expression, "")
+        for view in others[Command.text_in(new.job.payload), expression]:
+            job = view.job
+            if names_in(job.payload):  # the variables may tell them apart, and a list masks those
+                job = await client.job(view.job_id, show_sensitive=True)
+            is_same_zone = time_zone_of(job.schedule).lower() == schedule.time_zone.lower()
+            if is_same_zone and Command.of(job.payload) == Command.of(new.job.payload):
+                name = view.owner.removeprefix(_OWNER_PREFIX)
+                problems.append(
+                    f"{new.locate('')}: the crontab {name!r} already runs this line in queue "
+                    f"{how.queue!r}; if this is that file, pass --name {name}, or else first "
+                    "import that one without the line"
+                )
+    return problems
 
 
 def slug(text: str) -> str:

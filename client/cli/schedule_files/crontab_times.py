@@ -49,16 +49,17 @@ _FIELDS = (_Field("minute", 0, 59), _Field("hour", 0, 23), _DAY, _MONTH, _WEEKDA
 
 
 class Times(NamedTuple):
-    """An expression for the cluster, or None if the line becomes no job; and the warnings."""
+    """An expression for the cluster, or None if its times never occur; and the warnings."""
 
     expression: str | None
     warnings: list[str]
-    is_dropped: bool = False
-    """Whether it becomes no job although cron would run it."""
 
 
 def translate(expression: str, seed: str) -> Times:
-    """Translate a lower-case expression. `seed` decides what a random range becomes."""
+    """Translate a lower-case expression. `seed` decides what a random range becomes.
+
+    Raises ValueError if cron would run it, and no expression for the cluster has its times.
+    """
     given = expression.split()
     if len(given) != len(_FIELDS):
         return Times(expression, [])
@@ -76,8 +77,10 @@ def translate(expression: str, seed: str) -> Times:
         # The cluster would combine these two by "or". It can say "and" only as in `mon#1`.
         nth = nth_weekdays(day.values or set(), {one % 7 for one in weekday.values or ()})
         if not nth:
-            reason = f"runs only if day {day.text} is such a weekday, which Timeball cannot express"
-            return Times(None, [f"{expression!r} {reason}, so this line is not carried over"], True)
+            raise ValueError(
+                f"{expression!r} runs only if day {day.text} is such a weekday, which Timeball "
+                "cannot express: run it on those days, and let the command test the weekday"
+            )
         day.text = "*"
         weekday.text = nth
         # The rewritten expression has no step in its day field, so that warning no longer applies.

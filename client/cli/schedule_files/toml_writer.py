@@ -17,6 +17,7 @@ import msgspec
 from timeball.client import messages
 from timeball.client.cli.options.types import format_duration
 from timeball.client.cli.schedule_files import keys
+from timeball.client.definitions.headers import is_call
 from timeball.client.messages.schedules import INTERVAL_OPTIONS
 from timeball.client.runners.job_command import Command
 
@@ -101,6 +102,8 @@ def _work(job: messages.JobView | messages.NewStep) -> Table:
         job = msgspec.structs.replace(job, requires=requires, task="")
     else:
         table = _payload(job.payload, job.task)
+        if is_call(job.payload) or job.task:
+            table["task_options"] = False  # the export states every option that the job has
     table = {"queue": job.queue} | table | _changed(job, _DEFAULT_JOB, keys.JOB)
     if retry := _changed(job.retry, _DEFAULT_JOB.retry, keys.RETRY):
         table["retry"] = retry

@@ -40,18 +40,12 @@ class FileJob(NamedTuple):
     job: JobPut
     locate: Callable[[str], str]
     """Returns the place of an API field ("" for the whole job) as `FILE: WHAT`, or with a line."""
-    task_options: Mapping[str, tuple[str, ...] | None] = {}
-    """See `NamedJob.task_options`. None stands for `task_options = false`."""
+    task_options: Mapping[str, tuple[str, ...]] = {}
+    """See `NamedJob.task_options`."""
 
     def named(self) -> messages.NamedJob:
         """Return it as a request has it."""
-        taking = {step: given for step, given in self.task_options.items() if given is not None}
-        return messages.NamedJob(self.name, self.job, taking or msgspec.UNSET)
-
-    def silences(self, field: str) -> bool:
-        """Return whether `task_options = false` has answered the warning about a field."""
-        step, _, key = field.removeprefix("steps.").rpartition(".")
-        return key == "task_options" and self.task_options.get(step, ()) is None
+        return messages.NamedJob(self.name, self.job, dict(self.task_options) or msgspec.UNSET)
 
 
 class InvalidFile(click.ClickException):
@@ -104,8 +98,7 @@ class Upload:
                 self._record(declared.name, checked)
                 for warning in checked.warnings:
                     field, _, detail = warning.partition(": ")
-                    if not declared.silences(field):
-                        self.warnings.append(f"{declared.locate(field)}: {detail}")
+                    self.warnings.append(f"{declared.locate(field)}: {detail}")
             done += len(batch)
             progress("checked", done, len(self._declarations))
         if problems:
@@ -119,25 +112,21 @@ class Upload:
     async def _warn_of_misspelled_tasks(self) -> None:
         """A task that resembles no declared one is not suspicious: its worker may come later."""
         calls = [each for each in self._declarations if is_call(each.job.payload)]
-        calls = [each for each in calls if each.task_options.get("") is None]  # the cluster checks
         if not calls:
             return
-        queues: dict[str, list[str]] = {}
-        async for view in self._client.tasks(page_size=_BATCH_JOBS):
-            queues.setdefault(view.name, []).append(view.queue)
+        names = [view.name async for view in self._client.tasks(page_size=_BATCH_JOBS)]
 
         @functools.cache
-        def hint(task: str, queue: str) -> str:
-            if task in queues:
-                return "" if queue in queues[task] else f", only in {queues[task][0]!r}"
-            full = [name for name in queues if name.endswith(f".{task}")]
-            return f" (did you mean {full[0]!r}?)" if full else suggestion(task, queues)
+        def hint(task: str) -> str:
+            if task in names:  # the cluster has compared the queues
+                return ""
+            full = [name for name in names if name.endswith(f".{task}")]
+            return f" (did you mean {full[0]!r}?)" if full else suggestion(task, names)
 
         for declared in calls:
             task = declared.job.payload["task"]
-            queue = declared.job.queue
-            if meant := hint(task, queue):
-                problem = f"no worker has declared task {task!r} in queue {queue!r}{meant}"
+            if meant := hint(task):
+                problem = f"no worker has declared task {task!r}{meant}"
                 self.warnings.append(f"{declared.locate('')}: {problem}")
 
     async def apply(self, progress: Progress) -> None:

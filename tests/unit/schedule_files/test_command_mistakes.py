@@ -49,8 +49,9 @@ def test_schedule_file_names_the_likely_task_or_queue(cluster, schedule):
 
     assert "did you mean 'shop.report'?" in warnings("shop.reprot")
     assert "did you mean 'shop.report'?" in warnings("report")
-    assert "in queue 'default', only in 'mail'" in warnings("shop.report", "default")
-    assert warnings("shop.report") == warnings("billing.new_task") == ""
+    assert "is only in queue 'mail'" in warnings("shop.report", "default")
+    assert warnings("shop.report") == ""
+    assert "apply again" in warnings("billing.new_task")
 
 
 def test_replay_of_no_dead_letters_asks_nothing_and_names_the_likely_task(cluster):

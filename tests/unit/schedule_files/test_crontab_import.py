@@ -2,6 +2,7 @@
 
 import pytest
 
+from timeball.client import Client, PermissionDenied
 from timeball.client.cli.schedule_files.crontab import read_crontab, split_command
 
 IMPORT = "import crontab --queue cron"
@@ -177,22 +178,47 @@ def test_a_legacy_encoding_is_accepted_only_in_comments(schedule, jobs):
         ("*/15 8-18/2 L-3,1 jan-mar/2 *", "*/15 8-18/2 l-3,1 jan-mar/2 *", ""),
         ("0 0 31 2 *", None, "never occurs"),
         ("0 0 31 apr,jun */2", None, "never occurs"),
-        ("0 0 */40 * mon", None, "cannot express"),
         ("0 9 */100,1-7 * 1", "0 9 * * mon#1", ""),
         ("0 9 */32,1-7,15-21 * sun,7", "0 9 * * sun#1,sun#3", ""),
-        ("0 9 */100,8-14 * 1", None, "only if day 1,8-14 is such a weekday"),
-        ("@reboot", None, "crontab:2: @reboot is not carried over"),
     ],
 )
 def test_time_fields_that_cron_implementations_accept_are_imported(
     schedule, jobs, times, expression, warning
 ):
-    is_dropped = expression is None and warning != "never occurs" and times != "@reboot"
-    result = schedule(IMPORT, f"@daily good\n{times} a\n", code=int(is_dropped))
+    result = schedule(IMPORT, f"@daily good\n{times} a\n")
     job = by_program(jobs).get("a")
     assert (job and job.schedule.expression) == expression
     assert warning in result.stderr
     assert result.stderr.startswith("Warning: crontab:2: ") == bool(warning)
+
+
+@pytest.mark.parametrize(
+    ("line", "problem"),
+    [
+        ("@reboot a", "move this @reboot command to your init system"),
+        ("0 0 */40 * mon a", "cannot express"),
+        ("0 9 */100,8-14 * 1 a", "only if day 1,8-14 is such a weekday"),
+        ("MAILTO=$ADMIN", "MAILTO: expected addresses"),
+    ],
+)
+def test_line_that_cannot_be_carried_over_imports_nothing(schedule, jobs, line, problem):
+    refusal = schedule(IMPORT, f"@daily good\n{line}\n", code=1).stderr
+    assert ("crontab:2: " in refusal, problem in refusal, jobs()) == (True, True, {})
+    assert "1 created" in schedule(IMPORT, f"@daily good\n# {line}\n").stdout
+
+
+def test_renamed_crontab_is_refused_until_it_has_its_old_name(schedule, jobs):
+    text = "DB_PASSWORD=secret\n0 22-2 * * sat backup\n"
+    schedule("import web.cron --queue cron", text)
+    refusal = schedule("import new.cron --queue cron", text + "@daily other\n", code=1).stderr
+    assert "new.cron:2: the crontab 'web-cron' already runs this line" in refusal
+    assert len(jobs()) == 1
+    assert "1 created" in schedule("import new.cron --queue cron --name web-cron").stdout
+    # Other variables, other times and another machine's queue make other work.
+    schedule("import second --queue cron", text.replace("secret", "other"))
+    schedule("import third --queue cron", text.replace("0 22", "5 22"))
+    schedule("import new.cron --queue host-b", text)
+    assert len(jobs()) == 5
 
 
 def test_a_random_range_keeps_its_value_and_differs_between_commands(schedule, jobs):
@@ -328,8 +354,16 @@ def test_mailto_becomes_a_rule_for_the_lines_below_it(schedule, jobs, cluster):
     assert mailed(cluster, jobs) == {"report": report, "other": {"to": ["ops@example.com"]}}
 
 
-def test_mailto_that_cannot_be_carried_over_is_reported(schedule, jobs, cluster):
-    result = schedule(IMPORT, "MAILTO=$ADMIN\n@daily /bin/a\nMAILTO=root\n@daily /bin/b\n")
-    assert "crontab:1: MAILTO is not carried over" in result.stderr
-    assert "crontab:3: MAILTO has no domain" in result.stderr
+def test_mailto_whose_rule_is_refused_imports_nothing(schedule, jobs, monkeypatch):
+    async def refuse(*_, **__):
+        raise PermissionDenied("this key may not use queue 'notifications'")
+
+    monkeypatch.setattr(Client, "put_notification_rule", refuse)
+    assert "MAILTO cannot be carried over" in schedule(IMPORT, MAIL, code=1).stderr
+    assert jobs() == {}
+
+
+def test_mailto_without_a_domain_is_reported(schedule, jobs, cluster):
+    result = schedule(IMPORT, "MAILTO=root\n@daily /bin/b\n")
+    assert "crontab:1: MAILTO has no domain" in result.stderr
     assert mailed(cluster, jobs) == {"b": {"to": ["root"]}}

@@ -36,10 +36,10 @@ def test_file_with_intervals_is_applied_and_exported_without_a_change(schedule):
     assert "4 unchanged" in schedule("apply out.toml", schedule("export").stdout).stdout
 
 
-def test_zone_that_a_file_may_mean_for_its_exclusions_leaves_the_interval_elapsed(schedule, jobs):
-    result = schedule("apply s.toml", FILE.replace("calendar = true", ""))
-    assert "add calendar = true" in result.stderr
-    assert type(jobs()["daily"].schedule).__name__ == "Every"
+@pytest.mark.parametrize(("key", "zone"), [("", "Europe/Berlin"), ("calendar = false", None)])
+def test_zone_beside_exclusions_is_that_of_whole_days_too(schedule, jobs, key, zone):
+    assert schedule("apply s.toml", FILE.replace("calendar = true", key)).stderr == ""
+    assert getattr(jobs()["daily"].schedule, "time_zone", None) == zone
 
 
 @pytest.mark.parametrize(

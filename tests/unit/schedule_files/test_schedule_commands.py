@@ -95,8 +95,17 @@ def test_months_from_another_day_in_utc_get_a_warning(schedule):
     assert run(f"job create --months 1 --start {start}").count("day 28 and not day 1") == 1
 
 
-def test_days_that_ignore_the_default_zone_get_a_warning(schedule):
-    file = HEAD + 'every = "14d"\nstart = 2035-03-01T09:00:00+01:00\n%s[defaults]\n'
-    file += 'time_zone = "Europe/Berlin"'
-    assert "move 09:00 to 10:00" in schedule("apply s.toml", file % "").stderr
-    assert schedule("apply s.toml", file % "calendar = false\n").stderr == ""
+@pytest.mark.parametrize(
+    ("keys", "zone"),
+    [
+        ('every = "14d"', "Europe/Berlin"),
+        ('every = "14d"\ncalendar = false', None),
+        ('every = "14d"\nafter_end = true', None),
+        ('every = "12h"', None),
+    ],
+)
+def test_whole_days_from_a_start_follow_the_default_zone(schedule, jobs, keys, zone):
+    start = "start = 2035-03-01T09:00:00+01:00"
+    file = f'{HEAD}{keys}\n{start}\n[defaults]\ntime_zone = "Europe/Berlin"'
+    assert schedule("apply s.toml", file).stderr == ""
+    assert getattr(jobs()["a"].schedule, "time_zone", None) == zone

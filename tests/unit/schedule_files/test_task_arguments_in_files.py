@@ -54,7 +54,7 @@ def test_missing_and_mistyped_arguments_and_those_of_steps_are_named(schedule, t
     [
         'task = "remind"\nargs = { user = "ann", since = 2030-01-01 }',
         'task = "anything"\nargs = { usr = "ann" }',
-        'task = "not yet deployed"\nargs = { usr = "ann" }',
+        'task = "not yet deployed"\nargs = { usr = "ann" }\ntask_options = false',
     ],
 )
 def test_arguments_that_may_fit_get_no_warning(schedule, text):

@@ -42,19 +42,25 @@ def deploy(cluster, monkeypatch):
     return deploy
 
 
-def test_file_keeps_its_own_options_gets_on_end_and_is_told_the_rest(deploy, schedule, jobs):
+def test_file_that_declines_the_options_gets_only_on_end(deploy, schedule, jobs):
     deploy()
-    warning = schedule(APPLY, FILE + QUEUE).stderr
-    assert "do not apply: tags, limits, priority, retry, timeout; set task_options" in warning
+    assert schedule(APPLY, FILE + QUEUE + "task_options = false").stderr == ""
     job = jobs()["nightly"]
     assert (job.retry, job.timeout_ms, job.limits, job.on_end.task) == (Retry(), None, (), "ended")
-    again = schedule(APPLY, FILE + QUEUE + "task_options = false")
-    assert (again.stderr, "1 unchanged" in again.stdout) == ("", True)
+    assert "1 unchanged" in schedule("apply copy.toml", schedule("export").stdout).stdout
 
 
-def test_task_options_fill_in_what_the_file_does_not_state(deploy, schedule, jobs):
+def test_option_that_the_file_states_stays_even_if_it_is_the_default(deploy, schedule, jobs):
+    deploy(attempts=1)
+    schedule(APPLY, FILE.replace("priority = 5", "priority = 0\nlimits = []\nretry = {}"))
+    job = jobs()["nightly"]
+    assert (job.priority, job.limits, job.retry, job.timeout_ms) == (0, (), Retry(), 3.6e6)
+
+
+@pytest.mark.parametrize("keys", ["", QUEUE, "task_options = true"])
+def test_task_options_fill_in_what_the_file_does_not_state(deploy, schedule, jobs, keys):
     deploy()
-    assert schedule(APPLY, FILE + "task_options = true").stderr == ""
+    assert schedule(APPLY, FILE + keys).stderr == ""
     job = jobs()["nightly"]
     assert (job.queue, job.priority, job.retry, job.timeout_ms) == ("reports", 5, Retry(9), 3.6e6)
     assert (job.limits[0].key, job.tags) == ("eu", ("managed-by:ops", "slow"))
@@ -67,7 +73,7 @@ def test_task_options_fill_in_what_the_file_does_not_state(deploy, schedule, job
 def test_steps_take_the_options_of_their_tasks(cluster, deploy, schedule, jobs):
     deploy()
     steps = 'steps.a = { task = "report", args = { team = "us" } }\nsteps.b = { command = "ls" }\n'
-    assert schedule(APPLY, HEAD + steps + "[defaults]\ntask_options = true").stderr == ""
+    assert schedule(APPLY, HEAD + steps).stderr == ""
     step = cluster.client().job(jobs()["nightly"].job_id).steps["a"]
     assert (step["queue"], step["priority"], step["on_end"]["task"]) == ("reports", 8, "ended")
 

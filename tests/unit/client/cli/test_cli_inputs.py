@@ -65,9 +65,9 @@ def test_a_payload_comes_from_a_file_or_standard_input(kit, tmp_path, encoding):
         assert body["payload"] == {"to": "Zoë"}
 
 
-def test_quartz_cron_expression_prints_a_warning_to_stderr(kit):
-    result, [_] = create(kit, "--cron", "0 0 12 ? * 2-6", "--json")
-    assert result.stderr.startswith("Warning: schedule.expression: this looks like a Quartz")
+def test_surprising_cron_expression_prints_a_warning_to_stderr(kit):
+    result, [_] = create(kit, "--cron", "0 9 30 * *", "--json")
+    assert result.stderr.startswith("Warning: schedule.expression: a month without day 30")
     assert (result.exit_code, result.stdout[0]) == (0, "{")
 
 

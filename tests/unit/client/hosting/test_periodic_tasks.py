@@ -286,15 +286,9 @@ def test_repeated_sync_submits_of_a_periodic_task_leave_one_job(timeball_sync_cl
     assert [release(HOURLY)[0].submit(client).status for _ in range(2)] == ["created", "duplicate"]
 
 
-async def test_only_decorator_schedules_of_tasks_without_required_arguments_are_declared(
-    cluster, caplog
-):
-    @task(schedule=HOURLY)
-    async def greet(name: str): ...
-
-    await start(cluster, [greet, release(None)[0].with_options(schedule=HOURLY)])
+async def test_only_the_schedule_of_a_decorator_is_declared(cluster):
+    await start(cluster, [release(None)[0].with_options(schedule=HOURLY)])
     assert await schedules(cluster) == []
-    assert "'greet' is not scheduled by workers: it needs arguments" in caplog.text
 
 
 async def test_one_invalid_schedule_prevents_all_declarations(cluster, caplog):

@@ -8,7 +8,7 @@ import pytest
 
 from support.auth_nodes import AuthNodes
 from support.raft_harness import virtual
-from timeball.client import App, Conflict, Cron, Every, UsageWarning, use_client
+from timeball.client import App, Conflict, Cron, Every, use_client
 from timeball.client.testing import RecordingCluster
 from timeball.cluster.api.endpoints import task_schedules
 
@@ -87,8 +87,8 @@ def test_schedule_that_was_put_in_a_queue_is_found_but_changed_only_there(cluste
     in_eu.put_schedule("ann", NINE, "eu")
     assert remind.get_schedule("ann").queue == "eu"
     assert remind.with_options(queue="us").get_schedule("ann") is None
-    with pytest.warns(UsageWarning, match=r"with_options\(queue='eu'\)"):
-        assert not remind.delete_schedule("ann")
+    with pytest.raises(Conflict, match=r"with_options\(queue='eu'\)"):
+        remind.delete_schedule("ann")
     assert remind.put_schedule("ann", NINE, "default").status == "created"
     assert remind.get_schedule("ann").args == {"user": "default"}
     assert [len(remind.list_schedules()), len(in_eu.list_schedules())] == [2, 1]

@@ -1,20 +1,20 @@
-"""`App(time_zone=…)`, and the warning of Django's zone."""
+"""`App(time_zone=…)`, and Django's zone."""
 
 import subprocess
 import sys
-import warnings
-from datetime import timedelta, timezone
+from datetime import datetime, timedelta, timezone
 from zoneinfo import ZoneInfo
 
 import pytest
 
 from timeball.client import App, Cron, CronRule, Every, Union, WindowExcluded
+from timeball.client.messages.schedules import time_zone_of
 from timeball.client.runtime import django_project
-from timeball.client.tasks import time_zones
 from timeball.client.tasks.periodic import PeriodicTasks
 from timeball.client.testing import RecordingCluster
 
 NINE = "0 9 * * *"
+NEW_YEAR = datetime(2030, 1, 1, tzinfo=ZoneInfo("Europe/Paris"))
 
 
 def remind(user: str = "") -> None: ...
@@ -65,44 +65,48 @@ def test_invalid_zone_is_refused_where_the_app_is_made(zone):
 
 
 @pytest.mark.parametrize(
-    ("of_django", "of_app", "schedule", "count"),
+    ("of_app", "schedule", "zone"),
     [
-        ("Europe/London", None, Cron(NINE), 1),
-        ("Europe/London", None, Cron("@daily"), 1),
-        ("Europe/London", "UTC", Cron(NINE), 0),
-        ("Europe/London", None, Cron(NINE, "UTC"), 0),
-        ("Europe/London", None, Cron("*/5 * * * *"), 0),
-        ("Europe/London", None, Every(timedelta(days=1)), 0),
-        ("Etc/UTC", None, Cron(NINE), 0),
-        (None, None, Cron(NINE), 0),
+        (None, Cron(NINE), "America/New_York"),
+        (None, Every(months=1), "America/New_York"),
+        (None, Every(timedelta(days=1), start="2030-01-01T09:00-05:00"), "America/New_York"),
+        (None, Every(timedelta(hours=1), start="2030-01-01T09:00-05:00"), ""),
+        (None, Cron(NINE, "UTC"), "UTC"),
+        ("UTC", Cron(NINE), "UTC"),
+        ("UTC", Every(timedelta(days=1), start="2030-01-01T09:00-05:00"), ""),
+        ("Asia/Tokyo", Cron(NINE), "Asia/Tokyo"),
+        ("Asia/Tokyo", Cron(NINE, start=NEW_YEAR), "Europe/Paris"),
+        ("Asia/Tokyo", Cron(NINE, "Asia/Seoul", start=NEW_YEAR), "Asia/Seoul"),
+        ("Asia/Tokyo", Cron(NINE, start=NEW_YEAR.astimezone(ZoneInfo("UTC"))), "Asia/Tokyo"),
     ],
 )
-def test_django_project_hears_once_that_its_zone_does_not_apply(
-    monkeypatch, of_django, of_app, schedule, count
+def test_zone_is_the_schedules_or_else_that_of_its_start_its_app_or_django(
+    monkeypatch, of_app, schedule, zone
 ):
-    monkeypatch.setattr(django_project, "time_zone", lambda: of_django)
-    monkeypatch.setattr(time_zones, "_reported_zones", set())
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        declared(App("shop", time_zone=of_app), schedule)
-    assert ["time_zone=settings.TIME_ZONE" in str(x.message) for x in caught] == [True] * count
+    monkeypatch.setattr(django_project, "time_zone", lambda: "America/New_York")
+    jobs = declared(App("shop", time_zone=of_app), schedule)
+    assert [time_zone_of(each.job.schedule) for each in jobs] == [zone, zone]
 
 
 DJANGO_PROJECT = """
 import django
 from django.conf import settings
 from timeball import App, Cron
+from timeball.client.tasks.periodic import PeriodicTasks
 
+app = App("shop")
+early = app.task(name="before_settings", schedule=Cron("0 9 * * *"))(lambda: None)
 settings.configure(TIME_ZONE="Europe/Berlin")
 django.setup()
-task = App("shop").task(name="remind", schedule=Cron("0 9 * * *"))(lambda: None)
+task = app.task(name="remind", schedule=Cron("0 9 * * *"))(lambda: None)
 task.declare_schedule("early", Cron("0 8 * * *"))
+print(*(each.job.schedule.time_zone for each in PeriodicTasks([task]).request.jobs))
 """
 
 
-def test_real_django_project_gets_its_warning_once():
+def test_real_django_project_gives_its_zone_also_to_tasks_that_precede_its_settings():
     pytest.importorskip("django")
     done = subprocess.run(
         [sys.executable, "-c", DJANGO_PROJECT], capture_output=True, text=True, check=True
     )
-    [zone] = [line for line in done.stderr.splitlines() if "UsageWarning" in line]
-    assert "TIME_ZONE, 'Europe/Berlin'" in zone
+    assert (done.stdout.split(), done.stderr) == (["Europe/Berlin"] * 2, "")

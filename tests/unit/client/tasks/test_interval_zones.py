@@ -2,6 +2,8 @@
 
 import inspect
 from datetime import datetime, timedelta
+from functools import partial
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -34,10 +36,26 @@ def test_months_from_another_day_in_utc_keep_their_times_and_warn(first):
         assert local_times(None, Every(months=1, **first)) == ["02-28 23:00", "03-28 23:00"]
 
 
-def test_elapsed_weeks_are_shown_in_the_apps_zone_and_warn_that_they_slip():
-    with pytest.warns(UsageWarning, match="move 09:00 to 10:00.*time_zone='Europe/Berlin'"):
-        times = local_times(BERLIN, Every(FORTNIGHT, start=NINE))
-    assert times == ["03-01 09:00", "03-15 09:00", "03-29 10:00"]
+@pytest.mark.parametrize(
+    ("zone", "first"),
+    [
+        (BERLIN, {"start": NINE}),
+        (BERLIN, {"anchor": NINE.isoformat()}),
+        (None, {"start": NINE.astimezone(ZoneInfo(BERLIN))}),
+        ("America/New_York", {"start": NINE.astimezone(ZoneInfo(BERLIN))}),
+    ],
+)
+def test_weeks_keep_their_time_of_day_in_the_zone_of_their_start_or_app(zone, first):
+    times = local_times(zone, Every(FORTNIGHT, **first))
+    assert times == ["03-01 09:00", "03-15 09:00", "03-29 09:00"]
+
+
+@pytest.mark.parametrize("make", [partial(Every, FORTNIGHT), partial(Cron, "0 9 * * *")])
+def test_schedule_of_a_plain_client_has_the_zone_of_its_start(make):
+    with RecordingCluster(start="2035-02-28T00:00Z") as cluster:
+        client = cluster.client()
+        put = client.put_job("x", schedule=make(start=NINE.astimezone(ZoneInfo(BERLIN))))
+        assert client.job(put.job_id).schedule.time_zone == BERLIN
 
 
 @pytest.mark.parametrize(
@@ -48,12 +66,14 @@ def test_elapsed_weeks_are_shown_in_the_apps_zone_and_warn_that_they_slip():
         (BERLIN, Every(FORTNIGHT, start=NINE, time_zone=BERLIN), "03-29 09:00"),
         (BERLIN, Every(FORTNIGHT, start=NINE, time_zone="UTC"), "03-29 08:00"),
         (BERLIN, Every(FORTNIGHT, start=NINE.replace(second=7)), "03-29 10:00"),
+        (BERLIN, Every(timedelta(hours=12), start=NINE), "04-03 22:00"),
+        (BERLIN, Every(FORTNIGHT, start=NINE.astimezone(ZoneInfo("UTC"))), "03-29 10:00"),
         (BERLIN, Every(FORTNIGHT), "03-28 02:00"),
         ("Asia/Tokyo", Every(FORTNIGHT, start=NINE), "03-29 17:00"),
         (None, Every(FORTNIGHT, start=NINE), "03-29 08:00"),
     ],
 )
-def test_interval_that_loses_no_chosen_time_gets_no_warning(zone, schedule, last):
+def test_interval_that_loses_no_chosen_time_keeps_its_times(zone, schedule, last):
     assert local_times(zone, schedule)[-1] == last
 
 

@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from timeball import App, Cron
-from timeball.client import At
+from timeball.client import At, Conflict, InvalidRequest
 from timeball.client.definitions import times
 from timeball.testing import SyncVirtualCluster
 
@@ -15,22 +15,46 @@ START = datetime(2026, 1, 1, tzinfo=UTC)
 NOON = START + timedelta(hours=12)
 
 
-def test_at_in_a_decorator_is_reported_and_stays_the_default_of_enqueue(caplog):
+@pytest.mark.parametrize(
+    ("options", "function", "remedy"),
+    [
+        ({"schedule": At(NOON)}, lambda: None, "put_schedule"),
+        ({"schedule": At(NOON)}, lambda user: None, "put_schedule"),
+        ({"schedule": Cron("@daily")}, lambda user: None, "declare_schedule"),
+        ({"schedule": Cron("@daily")}, lambda *, user: None, "declare_schedule"),
+        ({"schedule": Cron("@daily"), "idempotency_key": "k"}, lambda: None, "with_options"),
+    ],
+)
+def test_schedule_that_workers_would_never_run_is_refused(options, function, remedy):
+    app = App("shop")
+    with pytest.raises(TypeError, match=remedy):
+        app.task(name="invite", **options)(function)
+    assert app.tasks == {}
+
+
+def test_scheduled_task_may_have_defaults():
     app, ran = App("shop"), []
 
-    @app.task(schedule=At(NOON))
-    async def launch() -> None:
-        ran.append(cluster.now)
+    @app.task(schedule=Cron("@daily"))
+    async def invite(user: str = "all") -> None:
+        ran.append(user)
 
-    @app.task(schedule=At(NOON))
-    async def invite(user: str) -> None: ...
-
-    with SyncVirtualCluster(tasks=app, start=START) as cluster:
-        launch.enqueue()
+    with SyncVirtualCluster(tasks=app, start=NOON) as cluster:
+        invite.with_options(run_at=NOON).enqueue(user="ann")
         cluster.advance(days=1)
-    assert ran == [NOON]
-    (warning,) = [text for text in caplog.messages if "put_schedule" in text]
-    assert "launch" in warning
+    assert ran == ["ann", "all"]
+
+
+def test_delete_of_a_schedule_that_is_in_another_queue_is_refused():
+    remind = App("shop").task(name="remind")(lambda: None)
+    in_europe = remind.with_options(queue="eu")
+    with SyncVirtualCluster(start=START):
+        in_europe.put_schedule("ann", Cron("@daily"))
+        with pytest.raises(Conflict, match=r"with_options\(queue='eu'\).delete_schedule"):
+            remind.delete_schedule("ann")
+        assert remind.with_options(queue="default").delete_schedule("ann") is False
+        assert in_europe.delete_schedule("ann") is True
+        assert remind.delete_schedule("ann") is False
 
 
 def test_second_decorator_names_declare_schedule():
@@ -50,21 +74,16 @@ def machine_zone(monkeypatch):
 
     if not hasattr(time, "tzset"):
         pytest.skip("this system cannot change a process's zone")
-    times._log_once.cache_clear()
     yield set_zone
     monkeypatch.undo()
     time.tzset()
 
 
-@pytest.mark.parametrize(
-    ("machine", "sent"), [("Europe/Berlin", "Etc/GMT-1"), ("Europe/London", "UTC")]
-)
-def test_present_offset_of_the_machine_is_reported_once(machine_zone, caplog, machine, sent):
+@pytest.mark.parametrize("machine", ["Europe/Berlin", "Europe/London"])
+def test_present_offset_of_the_machine_is_refused_with_its_zone(machine_zone, machine):
     machine_zone(machine)
-    schedule = Cron("0 9 * * *", START.astimezone().tzinfo)
-    assert times.normalized(schedule).time_zone == times.normalized(schedule).time_zone == sent
-    (warning,) = caplog.messages
-    assert machine in warning
+    with pytest.raises(InvalidRequest, match=f"present offset.*{machine}"):
+        times.normalized(Cron("0 9 * * *", START.astimezone().tzinfo))
 
 
 @pytest.mark.parametrize("machine", ["Europe/Berlin", "Europe/London", "Asia/Tokyo", "UTC"])
@@ -79,13 +98,15 @@ def test_utc_and_an_offset_that_is_meant_are_quiet(machine_zone, caplog, machine
     assert caplog.messages == []
 
 
-def test_local_mean_time_of_pytz_is_reported(caplog):
+def test_local_mean_time_of_pytz_is_refused():
     pytz = pytest.importorskip("pytz")
-    times._log_once.cache_clear()
     berlin, nine = pytz.timezone("Europe/Berlin"), datetime(2030, 1, 1, 9)
     assert times.normalized(At(berlin.localize(nine))).time == "2030-01-01T08:00:00+00:00"
     assert times.normalized(Cron("0 9 * * *", berlin)).time_zone == "Europe/Berlin"
-    assert caplog.messages == []
-    assert times.normalized(At(nine.replace(tzinfo=berlin))).time == "2030-01-01T08:07:00+00:00"
-    (warning,) = caplog.messages
-    assert "localize" in warning
+    for wrong in (
+        At(nine.replace(tzinfo=berlin)),
+        Cron("@daily", start=nine.replace(tzinfo=berlin)),
+    ):
+        with pytest.raises(InvalidRequest, match=r"local mean time.*localize"):
+            times.normalized(wrong)
+    assert times.normalized(At(nine.replace(tzinfo=pytz.utc))).time == "2030-01-01T09:00:00+00:00"

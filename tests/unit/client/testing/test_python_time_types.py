@@ -131,9 +131,9 @@ def test_time_filters_reject_epoch_seconds(client):
         client.purge_matching(died_after=SECONDS)
 
 
-def test_quartz_expression_warning_points_at_the_calling_line(client):
-    with pytest.warns(UserWarning, match="Quartz.*mon-fri.*tue-sat") as caught:
-        created = client.create(schedule=Cron("0 0 12 ? * 2-6"))
+def test_expression_warning_points_at_the_calling_line(client):
+    with pytest.warns(UserWarning, match="a month without day 30") as caught:
+        created = client.create(schedule=Cron("0 9 30 * *"))
     assert [warning.filename for warning in caught] == [__file__]
     assert len(created.warnings) == 1
 

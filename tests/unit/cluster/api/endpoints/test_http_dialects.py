@@ -9,7 +9,7 @@ from timeball.cluster.schedule import zones
 from timeball.cluster.schedule.cron.expression import CronExpression
 
 SECONDS = 1_900_000_000
-QUARTZ = {"type": "cron", "expression": "0 0 12 ? * 2-6"}
+THIRTIETH = {"type": "cron", "expression": "0 9 30 * *"}
 
 
 async def preview(api, expression="@daily", zone="UTC"):
@@ -78,6 +78,11 @@ async def test_cron_spellings_are_normalised_before_they_are_written_to_the_log(
         ("2035-*~01", r"use '0 0 L \* \*', and limit it to 2035"),
         ("quarterly", r"use '0 0 1 1,4,7,10 \*'"),
         ("Fri *-*-13 12:00", "systemd.*no equivalent"),
+        ("0 0 12 ? * 2", r"Quartz.*'0 0 12 \? \* mon' for those of Quartz.*'0 0 12 \? \* tue'"),
+        ("0 5 * * * Europe/Amsterdam", r"'0 5 \* \* \*' and set time_zone to 'Europe/Amsterdam'"),
+        ("0 0 5 * * monday UTC", r"'0 0 5 \* \* monday' and set time_zone to 'UTC'"),
+        ("@daily America/New_York", r"'@daily' and set time_zone to 'America/New_York'"),
+        ("0 5 * * * bin/backup", r"crontab line.*'0 5 \* \* \*'"),
         ("daily", "use '@daily'"),
         ("0 5 * * * /usr/bin/backup", r"crontab line.*'0 5 \* \* \*'"),
         ("0 9 * * 1-5 backup", r"crontab line, leave out the command: '0 9 \* \* 1-5'"),
@@ -126,24 +131,22 @@ async def test_utc_offset_or_misspelled_time_zone_is_rejected_with_a_suggestion(
     assert message in reply.body["detail"]
 
 
-async def test_quartz_expression_uses_unix_weekday_numbers_and_every_response_warns(api):
-    body = {"schedule": QUARTZ}
+async def test_every_response_warns_of_surprising_days(api):
+    body = {"schedule": THIRTIETH}
     previewed = (await api.request("POST", "/v1/schedules/preview", body)).body
-    days = {datetime.fromisoformat(fire["nominal_at"]).isoweekday() for fire in previewed["fires"]}
-    assert days == {2, 3, 4, 5, 6}
     created = (await api.request("POST", "/v1/jobs", body)).body
     changed = (await api.request("PATCH", f"/v1/jobs/{created['job_id']}", body)).body
     batch = await api.request(
         "POST", "/v1/jobs/batch", {"jobs": [{}, body]}, prefer="return=minimal"
     )
     [second] = batch.body["results"]
-    for answer in (previewed, created, changed, (await api.put("noon", QUARTZ)).body, second):
+    for answer in (previewed, created, changed, (await api.put("bill", THIRTIETH)).body, second):
         [warning] = answer["warnings"]
-        assert re.search("schedule.expression: .*Quartz.*means mon-fri.*means tue-sat", warning)
+        assert "schedule.expression: a month without day 30" in warning
 
 
 @pytest.mark.parametrize(
-    ("expression", "warns"),
+    ("expression", "is_refused"),
     [
         ("0 0 12 * * 6#3", True),
         ("0 12 ? * 6L", True),
@@ -155,10 +158,10 @@ async def test_quartz_expression_uses_unix_weekday_numbers_and_every_response_wa
         ("0 12 * * 2-6", False),
     ],
 )
-async def test_quartz_warning_appears_only_if_quartz_would_read_the_expression_differently(
-    api, expression, warns
+async def test_expression_is_refused_only_if_quartz_would_read_it_differently(
+    api, expression, is_refused
 ):
-    assert ("warnings" in (await preview(api, expression)).body) is warns
+    assert (await preview(api, expression)).status == (400 if is_refused else 200)
 
 
 async def test_timestamp_in_epoch_seconds_causes_a_warning_in_every_time_field(api):
