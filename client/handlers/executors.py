@@ -36,6 +36,8 @@ Handler = Callable[[ExecutionContext], Any]
 Scope = Callable[[], AbstractContextManager[object]]
 """Must be picklable, because it is sent to the process together with the handler."""
 
+NO_TASK = "(no task)"
+"""A claim that names no task gets the jobs of all. One that wants none names this."""
 PROCESS_SCOPE: ContextVar[Scope | None] = ContextVar("timeball.process_scope", default=None)
 log = logging.getLogger("timeball.worker")
 
@@ -45,6 +47,18 @@ class HandlerSpec(NamedTuple):
 
     function: Handler
     run_in: RunIn
+
+
+class Runner:
+    """A handler that passes jobs to another program, which would not run a Python task."""
+
+    tasks: tuple[str, ...] = ()
+    """The tasks that the program implements. It also gets the jobs that have none."""
+
+    @property
+    def claimable(self) -> tuple[str, ...]:
+        """The task names for its claims."""
+        return self.tasks or (NO_TASK,)
 
 
 def handling(function: Handler, run_in: RunIn | None, what: str = "the handler") -> HandlerSpec:

@@ -48,6 +48,7 @@ from timeball.client.handlers.context import (
 )
 from timeball.client.handlers.durable_methods import Durable, Suspended
 from timeball.client.handlers.executors import Handler, scoped
+from timeball.client.handlers.orphan_guard import OrphanGuard
 from timeball.client.handlers.outcomes import Failed, RemoteError
 from timeball.client.handlers.process_client import ClientCall, ClientReply, ProxiedCalls
 from timeball.client.handlers.process_main import Finished, Imported, Interrupt, Run, serve
@@ -95,6 +96,8 @@ _NAME_PREFIX = "timeball-"
 END_GRACE_MS = 750
 """How long an interrupted handler may take to end; less than a stopping worker waits."""
 _FINISH_POLL_S = 0.25
+_ORPHAN_KILL_S = 2
+"""A process ends itself a second after its worker's death, unless C code holds its GIL."""
 
 
 def _command(descriptor: int) -> list[Any]:
@@ -261,6 +264,10 @@ class _Process:
         finally:
             # While the worker holds this end, the death of the process would not end the pipe.
             theirs.close()
+        self._guard: OrphanGuard | None = None
+        if sys.platform != "win32":
+            with contextlib.suppress(OSError):  # an image may have no shell
+                self._guard = OrphanGuard(self._pid, _ORPHAN_KILL_S)
 
     def is_alive(self) -> bool:
         return not self._killed and self._process.is_alive()
@@ -315,6 +322,8 @@ class _Process:
     def close(self) -> None:
         """Kill the process and free its resources."""
         self.kill()
+        if self._guard is not None:
+            self._guard.dismiss()
         self._process.join(1)
         with self._lock:
             self._pipe.close()

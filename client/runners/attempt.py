@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from typing import NamedTuple
 from urllib.parse import quote
@@ -10,10 +9,7 @@ from urllib.parse import quote
 import msgspec
 
 from timeball.client.handlers.context import NonRetryable
-from timeball.client.messages import SMALL_VALUE_BYTES, Delivery, clip
-from timeball.client.tasks.envelope import Envelope
-
-log = logging.getLogger("timeball.runners")
+from timeball.client.messages import SMALL_VALUE_BYTES, Delivery
 
 FIELDS = (
     "execution_id",
@@ -49,34 +45,6 @@ MAX_OUTPUT_BYTES = SMALL_VALUE_BYTES - 256
 
 class NotTold(NonRetryable):
     """The execution cannot be passed to a command or webhook, so it is not retried."""
-
-
-class TaskWatch:
-    """Warns, once for each queue, that a runner has taken the job of a task.
-
-    That is no error, because a command or a webhook may implement the task.
-    """
-
-    def __init__(self) -> None:
-        self._warned: set[str] = set()
-
-    def check(self, delivery: Delivery) -> None:
-        """Look at a job that the runner is about to run."""
-        payload = delivery.payload
-        if delivery.queue in self._warned or not isinstance(payload, dict):
-            return
-        name = payload.get("task")
-        # A raw payload may have a field `task` of its own, so only the keys of a task's call count.
-        if isinstance(name, str) and payload.keys() <= set(Envelope.__struct_fields__):
-            self._warned.add(delivery.queue)
-            log.warning(
-                "execution %s is a call of task %r, but this worker gives every job of queue %r to "
-                "its command or URL, so no Python function runs it. If you do not mean that, give "
-                "this worker a --queue of its own",
-                delivery.execution_id,
-                clip(name, 200),
-                delivery.queue,
-            )
 
 
 def _values(delivery: Delivery) -> dict[str, str]:

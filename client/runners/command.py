@@ -8,7 +8,8 @@ signal           failure; the message names the signal
 timeout          failure; the process group is stopped
 suspension       neither; the process group is killed (see `script_calls`)
 
-The process group is also stopped on cancellation, lease loss and worker shutdown.
+The process group is also stopped on cancellation, lease loss and worker shutdown, and is killed
+if the worker dies.
 """
 
 from __future__ import annotations
@@ -18,18 +19,19 @@ import logging
 import os
 import shutil
 import sysconfig
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import closing
 from typing import Any
 
 from timeball.client.api.connection import API_KEY_FILE_VARIABLE, API_KEY_VARIABLE
+from timeball.client.api.job_keywords import as_tags
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.durable.methods.script_calls import ScriptCalls
 from timeball.client.durable.methods.script_channel import CHANNEL_VARIABLE, address_of
 from timeball.client.handlers.context import ExecutionContext, NonRetryable, RetryLater
+from timeball.client.handlers.executors import Runner
 from timeball.client.handlers.process_tree import signal_name
 from timeball.client.runners.attempt import (
-    TaskWatch,
     Timeouts,
     attempt_timeouts,
     environment,
@@ -133,13 +135,13 @@ class CommandExecutor:
             return result_of(child.output.kept, child.output.dropped)
         message = _with_stderr(describe(code), child)
         if code == EX_TEMPFAIL:
-            raise CommandNotNow(self._retry_after_ms, message)
+            raise CommandNotNow(after_ms=self._retry_after_ms, message=message)
         if code in self._fatal:
             raise CommandRefused(message)
         raise CommandFailed(message)
 
 
-class CommandRunner(CommandExecutor):
+class CommandRunner(CommandExecutor, Runner):
     """A handler that runs a shell command for each execution.
 
     Args:
@@ -152,6 +154,8 @@ class CommandRunner(CommandExecutor):
         fatal: Exit codes that fail the execution permanently.
         extra_env: Additional environment variables. The command inherits this process's
             variables, except `TIMEBALL_API_KEY` and `TIMEBALL_API_KEY_FILE`.
+        tasks: The names of tasks that the command implements. A worker gives it only their jobs,
+            and those without a task.
 
     Raises:
         ValueError: The command is empty, or a duration or `fatal` code is invalid.
@@ -166,6 +170,7 @@ class CommandRunner(CommandExecutor):
         retry_after_ms: Duration = 30_000,
         fatal: Collection[int] = FATAL_EXITS,
         extra_env: Mapping[str, str] | None = None,
+        tasks: Sequence[str] = (),
     ) -> None:
         if not command.strip() or "\0" in command:
             raise ValueError("the command must not be empty or contain a NUL character")
@@ -173,7 +178,7 @@ class CommandRunner(CommandExecutor):
             timeout_ms=timeout_ms, grace_ms=grace_ms, retry_after_ms=retry_after_ms, fatal=fatal
         )
         self._command = command
-        self._tasks = TaskWatch()
+        self.tasks = as_tags("tasks", tasks)
         self._extra_env = dict(extra_env or {})
         is_on_path = shutil.which("timeball", path=self._extra_env.get("PATH"))
         self._scripts = "" if is_on_path else sysconfig.get_path("scripts")
@@ -181,7 +186,6 @@ class CommandRunner(CommandExecutor):
     async def __call__(self, context: ExecutionContext) -> Any:
         """Run the command for one execution and return its output as the result."""
         delivery = context.delivery
-        self._tasks.check(delivery)
         variables = {**_inherited_environment(), **self._extra_env, **environment(delivery)}
         if self._scripts:  # a script that cannot find `timeball` would skip its waits
             variables["PATH"] = variables.get("PATH", os.defpath) + os.pathsep + self._scripts

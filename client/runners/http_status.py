@@ -63,7 +63,7 @@ def outcome_of(
     if quoted := tail_text(body, MAX_QUOTED_CHARACTERS):
         message += f": {quoted}"
     if status in SLOW_DOWN:
-        raise ServerBusy(retry_after_ms, message)
+        raise ServerBusy(after_ms=retry_after_ms, message=message)
     if status in fatal:
         raise RequestRefused(message)
     raise RequestFailed(message)

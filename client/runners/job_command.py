@@ -21,10 +21,11 @@ from timeball.client.handlers.context import (
     NonRetryable,
     current_execution,
 )
+from timeball.client.handlers.orphan_guard import SHELL
 from timeball.client.messages import COMMAND_TASK, Delivery, clip
 from timeball.client.runners.attempt import environment
 from timeball.client.runners.command import CommandExecutor
-from timeball.client.runners.process_group import SHELL, ProcessGroup
+from timeball.client.runners.process_group import ProcessGroup
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.envelope import envelope_of
 

@@ -6,6 +6,9 @@
 With `keeps_background`, a command ends as under cron: when the shell has exited and its output is
 closed. Unless it is stopped before that, the rest of the group keeps running.
 
+An `OrphanGuard` kills the group if the worker dies. The command starts only once that guard exists:
+until then its shell waits for a first line of input, and exits if the input ends instead.
+
 On Linux the shell is watched through a pidfd and reaped last. Until then its process group id
 cannot be reused, so no signal reaches an unrelated process. Without pidfd, a thread reaps the shell
 and kills the rest of the group immediately afterwards. The id stays reserved while the group has
@@ -19,14 +22,16 @@ import contextlib
 import errno
 import logging
 import os
+import shutil
 import signal
 import subprocess
-import tempfile
 import threading
 from collections.abc import Mapping, Sequence
 from typing import IO, TYPE_CHECKING, Self
 
+from timeball.client.handlers import process_tree
 from timeball.client.handlers.attempt_output import AttemptOutput, Tail
+from timeball.client.handlers.orphan_guard import SHELL, OrphanGuard
 from timeball.client.runners.attempt import MAX_OUTPUT_BYTES
 
 if TYPE_CHECKING:
@@ -41,7 +46,7 @@ OUTPUT_DRAIN_S = 1.0
 REAP_S = 1.0
 """How long `close` blocks for a killed process to exit."""
 READ_BYTES = 64 * 1024
-SHELL = "/bin/sh"
+_AFTER_FIRST_LINE = 'read -r timeball_start && exec "$@"'
 _UNAVAILABLE = (errno.ENOSYS, errno.EPERM)
 """How an old kernel or a container's system call filter rejects a call that Python offers."""
 
@@ -59,6 +64,8 @@ class ProcessGroup:
         self._pidfd = -1
         self._ended = asyncio.Event()
         self._pipes: list[_Pipe] = []
+        self._input: _Input | None = None
+        self._guard: OrphanGuard | None = None
 
     @classmethod
     def start(
@@ -79,23 +86,25 @@ class ProcessGroup:
         `descriptors`.
         """
         groups = None if account is None else os.getgrouplist(account.pw_name, account.pw_gid)
-        with _input_file(stdin) as file:
-            process = subprocess.Popen(
-                [shell or SHELL, "-c", command],
-                stdin=file,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
-                env=dict(environment),
-                cwd=directory,
-                user=None if account is None else account.pw_uid,
-                group=None if account is None else account.pw_gid,
-                extra_groups=groups,
-                start_new_session=True,
-                pass_fds=descriptors,
-            )
+        shell = shell or SHELL
+        if shutil.which(shell, path=environment.get("PATH")) is None:
+            raise FileNotFoundError(errno.ENOENT, "No such program", shell)
+        process = subprocess.Popen(
+            [SHELL, "-c", _AFTER_FIRST_LINE, SHELL, shell, "-c", command],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            env=dict(environment),
+            cwd=directory,
+            user=None if account is None else account.pw_uid,
+            group=None if account is None else account.pw_gid,
+            extra_groups=groups,
+            start_new_session=True,
+            pass_fds=descriptors,
+        )
         child = cls(process, keeps_background)
         try:
-            child._watch()
+            child._watch(stdin)
         except BaseException:
             child.close()
             raise
@@ -133,11 +142,13 @@ class ProcessGroup:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(grace_ms / 1_000):
                 await self.ended()
-        self._signal(signal.SIGKILL)
+        self.kill()
         await self._ended.wait()
 
     def kill(self) -> None:
-        """Send SIGKILL to the group."""
+        """Kill the group, and the programs that have left it, as `timeout` does."""
+        self._signal(signal.SIGSTOP)  # or the script would go on when its program ends
+        process_tree.kill_descendants(self._process.pid)
         self._signal(signal.SIGKILL)
 
     def close(self) -> None:
@@ -146,6 +157,11 @@ class ProcessGroup:
             self._signal(signal.SIGKILL)
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(REAP_S)
+        if self._guard is not None:
+            self._guard.dismiss()
+            self._guard = None
+        if self._input is not None:
+            self._input.close()
         for pipe in self._pipes:
             pipe.close()
         if self._pidfd >= 0:
@@ -153,16 +169,20 @@ class ProcessGroup:
             os.close(self._pidfd)
             self._pidfd = -1
 
-    def _watch(self) -> None:
+    def _watch(self, stdin: bytes) -> None:
         process = self._process
+        assert process.stdin is not None
         assert process.stdout is not None
         assert process.stderr is not None
         self._pipes = [
             _Pipe(process.stdout, self.output, self.combined),
             _Pipe(process.stderr, self.stderr, self.combined),
         ]
+        self._input = _Input(process.stdin)
+        self._guard = OrphanGuard(process.pid)
+        self._input.send(b"\n" + stdin)
         loop = asyncio.get_running_loop()
-        self._pidfd = _linux_descriptor("pidfd_open", process.pid)
+        self._pidfd = _open_pidfd(process.pid)
         if self._pidfd >= 0:
             loop.add_reader(self._pidfd, self._on_exit)
         else:
@@ -222,22 +242,44 @@ class _Pipe:
             self.close()
 
 
-def _linux_descriptor(function: str, argument: int | str) -> int:
-    """Call a Linux-only function of `os` that returns a file descriptor; -1 if unavailable."""
-    if not hasattr(os, function):
+class _Input:
+    """Writes to a pipe as far as it is read, and then closes it."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = file
+        self._rest = memoryview(b"")
+        os.set_blocking(file.fileno(), False)
+
+    def send(self, data: bytes) -> None:
+        """Begin to write. Call this once."""
+        self._rest = memoryview(data)
+        asyncio.get_running_loop().add_writer(self._file.fileno(), self._write)
+        self._write()
+
+    def close(self) -> None:
+        """Stop writing."""
+        if not self._file.closed:
+            asyncio.get_running_loop().remove_writer(self._file.fileno())
+            self._file.close()
+
+    def _write(self) -> None:
+        try:
+            self._rest = self._rest[os.write(self._file.fileno(), self._rest) :]
+        except BlockingIOError:
+            return
+        except BrokenPipeError:  # a command need not read its input
+            self.close()
+        if not self._rest:
+            self.close()
+
+
+def _open_pidfd(pid: int) -> int:
+    """Return a descriptor that is readable once a process has ended; -1 if there is none."""
+    if not hasattr(os, "pidfd_open"):
         return -1
     try:
-        return int(getattr(os, function)(argument))
+        return os.pidfd_open(pid)
     except OSError as error:
         if error.errno not in _UNAVAILABLE:
             raise
         return -1
-
-
-def _input_file(data: bytes) -> IO[bytes]:
-    """Write `data` to an anonymous file, in memory if possible, so the child need not read it."""
-    fd = _linux_descriptor("memfd_create", "payload")
-    file = os.fdopen(fd, "w+b") if fd >= 0 else tempfile.TemporaryFile()  # noqa: SIM115
-    file.write(data)
-    file.seek(0)
-    return file

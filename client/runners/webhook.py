@@ -12,17 +12,18 @@ import asyncio
 import contextlib
 import logging
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Self
 
 from yarl import URL
 
 from timeball.client.api.base import loop_ms, wall_ms
+from timeball.client.api.job_keywords import as_tags
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.executors import Runner
 from timeball.client.runners.attempt import (
     MAX_OUTPUT_BYTES,
-    TaskWatch,
     attempt_timeouts,
     headers,
     payload_json,
@@ -60,7 +61,7 @@ class RequestBroken(Exception):
     """The server could not be reached, or the connection broke."""
 
 
-class WebhookRunner:
+class WebhookRunner(Runner):
     """A handler that posts each execution to a URL. Use it as an async context manager.
 
     Redirects are not followed, and no proxy is used.
@@ -75,6 +76,8 @@ class WebhookRunner:
         extra_headers: Headers to add to every request.
         ca_file: PEM file of CA certificates that verify the server. Default: the system's.
         wall_clock_ms: Returns epoch milliseconds; used for `Retry-After` dates.
+        tasks: The names of tasks that the server implements. A worker gives it only their jobs,
+            and those without a task.
 
     Raises:
         ValueError: The URL, a header, a duration or a `fatal` status is invalid.
@@ -92,6 +95,7 @@ class WebhookRunner:
         extra_headers: Mapping[str, str] | None = None,
         ca_file: str | None = None,
         wall_clock_ms: Callable[[], int] = wall_ms,
+        tasks: Sequence[str] = (),
     ) -> None:
         self._url = parse_url(url)
         self._extra = dict(extra_headers or {})
@@ -108,7 +112,7 @@ class WebhookRunner:
         self._trust = verifying_context(ca_file)
         self._wall_clock_ms = wall_clock_ms
         self._throttle = Throttle(most)
-        self._tasks = TaskWatch()
+        self.tasks = as_tags("tasks", tasks)
         self._freed = asyncio.Condition()
         self._session: aiohttp.ClientSession | None = None
 
@@ -136,8 +140,6 @@ class WebhookRunner:
         import aiohttp
 
         delivery = context.delivery
-        # A task's job would succeed here although its function has not run, so this warns.
-        self._tasks.check(delivery)
         body = payload_json(delivery.payload)
         request_headers = {
             **self._extra,
@@ -210,8 +212,8 @@ class WebhookRunner:
                 # This is a `RetryLater`,
                 # so the job comes back after the pause instead of timing out in it.
                 raise ServerBusy(
-                    wait_ms or self._retry_after_ms,
-                    "request not sent: the server is being given time to recover from overload",
+                    after_ms=wait_ms or self._retry_after_ms,
+                    message="request not sent: the server is given time to recover from overload",
                 )
             bounds = [bound for bound in (wait_ms, left_ms) if bound is not None]
             with contextlib.suppress(TimeoutError):

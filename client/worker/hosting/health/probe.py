@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from timeball.client.handlers.executors import NO_TASK
 from timeball.client.handlers.outcomes import is_final
 from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.worker.hosting.health.metrics import OTHER, ProcessCounters
@@ -59,10 +60,10 @@ class Probe:
 
     def watch(self, session: Session, queues: Mapping[str, QueueOptions]) -> None:
         """Observe a worker that has just started. Its tasks are listed before their first job."""
-        self._tasks = {queue: frozenset(served.tasks) for queue, served in queues.items()}
+        self._tasks = {queue: frozenset(x.tasks) - {NO_TASK} for queue, x in queues.items()}
         with self._lock:
-            for queue, served in queues.items():
-                for task in served.tasks or (OTHER,):
+            for queue, tasks in self._tasks.items():
+                for task in sorted(tasks) or (OTHER,):
                     self._counters.of(queue, task)
         # The registration is the readiness check of the cluster, and by default is too rare for it.
         session.registration.interval_ms = session.registration.timeout_ms = _CONTACT_MS

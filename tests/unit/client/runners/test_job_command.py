@@ -64,7 +64,7 @@ async def test_command_is_refused_rather_than_run_differently_from_its_job_setti
 @pytest.fixture(params=["pidfd", "thread"])
 def _either_watcher(request, monkeypatch):
     if request.param == "thread":
-        monkeypatch.setattr(process_group, "_linux_descriptor", lambda *_: -1)
+        monkeypatch.setattr(process_group, "_open_pidfd", lambda *_: -1)
 
 
 @pytest.mark.usefixtures("_either_watcher")

@@ -9,6 +9,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -36,7 +37,6 @@ def system(request, monkeypatch) -> None:
     """Run every test with the Linux-only calls, and without them."""
     if request.param == "portable":
         monkeypatch.delattr(os, "pidfd_open", raising=False)
-        monkeypatch.delattr(os, "memfd_create", raising=False)
 
 
 def context(payload=None, **fields) -> ExecutionContext:
@@ -82,12 +82,29 @@ def is_gone(pid: int) -> bool:
     return state_of(pid) in "ZX"
 
 
-async def test_command_that_takes_the_job_of_a_task_is_warned_of_once(caplog) -> None:
-    runner = CommandRunner("true")
-    for payload in ({"task": "backup", "directory": "data"}, *[{"task": "greet", "args": {}}] * 2):
-        await runner(context(payload))
-    (warning,) = [each.getMessage() for each in caplog.records if each.levelname == "WARNING"]
-    assert "is a call of task 'greet'" in warning
+@pytest.mark.parametrize("line", ["wc -c", "echo 1000003"])
+async def test_command_may_read_or_ignore_more_input_than_a_pipe_holds(line) -> None:
+    assert await CommandRunner(line)(context("x" * 1_000_000)) == 1_000_003
+
+
+async def test_stop_kills_a_program_that_has_left_the_process_group(tmp_path) -> None:
+    script = f"sh -c 'echo $$ > {tmp_path}/pid; exec sleep 600'"
+    running = asyncio.create_task(CommandRunner(f"timeout 600 {script}; true")(context()))
+    pid = int(await until_there(tmp_path / "pid"))
+    running.cancel()
+    await asyncio.wait([running])
+    await until(lambda: is_gone(pid))
+
+
+async def test_command_does_not_start_without_its_guard(tmp_path, monkeypatch) -> None:
+    def refuse(_leader):
+        time.sleep(0.2)
+        raise BlockingIOError(errno.EAGAIN, "too many processes")
+
+    monkeypatch.setattr(process_group, "OrphanGuard", refuse)
+    with pytest.raises(BlockingIOError):
+        await CommandRunner(f"touch {tmp_path}/ran")(context())
+    assert not is_there(tmp_path / "ran")
 
 
 async def test_command_receives_the_payload_as_json_on_stdin() -> None:
@@ -310,7 +327,7 @@ async def test_command_leaves_no_open_descriptor_or_zombie_process(started) -> N
             with contextlib.suppress(CommandFailed):
                 await CommandRunner(script)(context())
     assert open_files() == before
-    assert len(started) == 15
+    assert len(started) == 30  # with their guards
     assert all(state_of(process.pid) == "X" for process in started)
 
 
@@ -328,7 +345,7 @@ async def test_command_that_cannot_start_leaks_nothing(monkeypatch, started) -> 
     with pytest.raises(OSError, match="no descriptors"):
         await CommandRunner("sleep 600")(context())
     assert open_files() == before
-    assert [state_of(process.pid) for process in started] == ["X"]
+    assert [state_of(process.pid) for process in started] == ["X", "X"]
 
 
 @pytest.mark.parametrize("number", [errno.ENOSYS, errno.EPERM])
@@ -337,7 +354,6 @@ async def test_commands_run_where_the_kernel_rejects_the_linux_calls(monkeypatch
         raise OSError(number, os.strerror(number))
 
     monkeypatch.setattr(os, "pidfd_open", reject, raising=False)
-    monkeypatch.setattr(os, "memfd_create", reject, raising=False)
     assert await CommandRunner("cat")(context({"n": 1})) == {"n": 1}
 
 

@@ -72,18 +72,6 @@ def test_webhook_sends_the_payload_as_body_and_execution_details_as_headers(kit)
     kit.run(scenario())
 
 
-def test_webhook_that_takes_the_job_of_a_task_is_warned_of(kit, caplog) -> None:
-    async def handle(request):
-        return web.Response()
-
-    async def scenario() -> None:
-        async with serving(handle) as runner:
-            await runner(context({"task": "greet"}))
-
-    kit.run(scenario())
-    assert "is a call of task 'greet'" in caplog.text
-
-
 def test_webhook_does_not_follow_redirects(kit) -> None:
     paths = []
 
