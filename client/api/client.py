@@ -11,8 +11,9 @@ middleware and any number of batches take their own time.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import count, repeat
 from random import Random, SystemRandom
 from typing import Any, Unpack
 
@@ -51,6 +52,7 @@ from timeball.client.definitions.headers import ignoring_headers
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import TimeballError
 from timeball.client.messages import After, At, NewJob
+from timeball.client.messages.base import DERIVED_ID_SUFFIX
 from timeball.client.runtime.running import WATCH
 from timeball.client.transport.breaker import Breaker
 from timeball.client.transport.call_state import SeenIndex
@@ -62,6 +64,7 @@ from timeball.client.transport.http import AsyncTransport, SyncTransport
 from timeball.client.transport.outage import remedy
 from timeball.client.transport.scopes import PerLoop, PerProcess
 
+_RANDOM_IDS = repeat(None)
 _ONE_TIME = (type(None), At, After)
 """The schedules of the jobs that may share a request. With recurring ones, a node may write a batch
 in several parts, and after a lost response one part's result says nothing about the others."""
@@ -263,7 +266,10 @@ class Client(
         job = NewJob(payload=payload, **fields)
         if not self._middleware:
             return await self._create_one(request_id, job)
-        return await chain(self._middleware, partial(self._create_one, request_id))(job)
+        # The cluster takes any job with a derived id for a repeat, and middleware may send several.
+        is_derived = request_id is not None and request_id.endswith(DERIVED_ID_SUFFIX)
+        ids = _ids_from(request_id) if is_derived else repeat(request_id)
+        return await chain(self._middleware, lambda job: self._create_one(next(ids), job))(job)
 
     async def _create_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:
         """Send one job, alone or in a request that it shares with concurrent calls."""
@@ -295,26 +301,32 @@ class Client(
         return created
 
     @facts.changes(shown_as="enqueue", one_deadline=False)
-    async def create_many(self, jobs: Sequence[NewJob]) -> list[messages.JobCreated]:
+    async def create_many(
+        self, jobs: Sequence[NewJob], *, request_id: str | None = None
+    ) -> list[messages.JobCreated]:
         """Create any number of jobs, and return one result per job, in order.
 
         Jobs that do not fit into one request are sent in consecutive requests. If a later request
         fails, the jobs of the earlier ones exist, and a note on the exception says how many.
+        `request_id` lets the cluster recognise a repeat of this call, and is random by default.
 
         Raises:
             TimeballError: The cluster has refused a job, and `create` would raise this error for
                 it. The error's `jobs` are the results, whose `status` says which jobs exist.
         """
-        results = await create_through(self._middleware, self._create_many, jobs)
+        send = partial(self._create_many, ids=_ids_from(request_id))
+        results = await create_through(self._middleware, send, jobs)
         raise_if_refused(results)
         return results
 
-    async def _create_many(self, jobs: Sequence[NewJob]) -> list[messages.JobCreated]:
+    async def _create_many(
+        self, jobs: Sequence[NewJob], ids: Iterator[str | None] = _RANDOM_IDS
+    ) -> list[messages.JobCreated]:
         results: list[messages.JobCreated] = []
         # `ignoring_headers` changes only jobs with an idempotency key, as in `_create_one`.
         for batch, _ in encode_batches(list(map(ignoring_headers, jobs))):
             try:
-                results.extend(await self._create_batch(batch))
+                results.extend(await self._create_batch(batch, next(ids)))
             except TimeballError as error:
                 if results:  # a caller that repeats the whole list would create those twice
                     error.add_note(
@@ -327,14 +339,23 @@ class Client(
                 self._warn_of(job.queue, created.queue_lacks)
         return results
 
-    async def _create_batch(self, jobs: msgspec.Raw) -> list[messages.JobCreated]:
+    async def _create_batch(
+        self, jobs: msgspec.Raw, request_id: str | None
+    ) -> list[messages.JobCreated]:
         call = HttpCall(
             method="POST",
             path="/v1/jobs/batch",
             response_type=messages.JobsCreated,
-            body=encode_request({"jobs": jobs, "request_id": self.new_request_id()}),
+            body=encode_request({"jobs": jobs, "request_id": request_id or self.new_request_id()}),
             repeat=Repeat.ALWAYS_SAFE,  # by the request id in its body
         )
         # The cluster need not remember a batch whose jobs it has all refused. `send_batch` keeps
         # such a refusal from being final while a lost attempt may still create them.
         return await send_batch(self, call, self.timeout_ms)
+
+
+def _ids_from(request_id: str | None) -> Iterator[str | None]:
+    """Yield an id for each request of one call, which its size or middleware may make several."""
+    yield request_id
+    for number in count(1):
+        yield request_id and f"{number}.{request_id}"

@@ -111,6 +111,11 @@ def of(method: str) -> Facts:
     return FACTS.get(method, _PRIVATE)
 
 
+def has_keyword(method: str, keyword: str) -> bool:
+    """Return whether a public method has this optional keyword."""
+    return method in METHODS and keyword in (METHODS[method].__kwdefaults__ or ())
+
+
 def wait_limit(method: str, kwargs: Mapping[str, Any]) -> Duration | None:
     """Return how long a method that `waits` may do so with these arguments; None is no limit."""
     keywords = {**(METHODS[method].__kwdefaults__ or {}), **kwargs}

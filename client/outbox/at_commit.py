@@ -103,7 +103,7 @@ class AtCommit(Writer):
         await self._postpone(what, [name], send)
         return provisional
 
-    async def _create_batch(self, encoded: msgspec.Raw) -> list[JobCreated]:
+    async def _create_batch(self, encoded: msgspec.Raw, _request_id: object) -> list[JobCreated]:
         bodies = [bytes(each) for each in msgspec.msgpack.decode(encoded, type=list[msgspec.Raw])]
         tasks = [job_row(body).name for body in bodies]
         tagged = dict(_tagged_job(body) for body in bodies)

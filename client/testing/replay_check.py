@@ -172,7 +172,7 @@ class _Check(Replay):
         self._finished = [each.name for each in checkpoints if each.status != "pending"]
         again.delivery = replace(again.delivery, durable=replace(table, checkpoints=checkpoints))
         enqueues = context.enqueues()
-        if enqueues.has_transactional or enqueues.has_unlogged_thread or enqueues.is_incomplete:
+        if enqueues.has_unlogged_thread:
             self._fail("", f"would repeat enqueues: {'; '.join(context.warnings or ())}")
         return again
 

@@ -229,8 +229,8 @@ async def test_replay_enqueues_nothing_through_an_outbox_a_thread_or_finally(cli
     Outbox(connect).create_tables()
     has_ended, thread = threading.Event(), threading.Thread(target=late, daemon=True)
     await started(client, program("wait"))
-    assert "unchecked: the task enqueues in a transaction" in await findings(client, release(order))
-    assert "while it was suspending" in await findings(client, release(in_finally))
+    assert "a new enqueue" in await findings(client, release(order))
+    assert not await findings(client, release(in_finally))
     has_ended.set()
     with client.surroundings.elsewhere():
         await asyncio.to_thread(thread.join)

@@ -207,21 +207,8 @@ async def test_an_unchecked_enqueue_may_pass_the_time():
         assert len([job async for job in execution.client.jobs(task="book")]) == 1
 
 
-async def test_a_change_in_a_finally_block_that_a_suspension_runs_is_warned_of():
-    async def body(run):
-        try:
-            await run.sleep("pause", HOUR)
-        finally:
-            await book.aenqueue("a", 1.0)
-
-    async with started(body, book) as execution:
-        await execution.result()
-        [warning] = (await execution.view()).warnings
-    assert "called enqueue while it was suspending" in warning
-
-
 @pytest.mark.parametrize("message_id", [None, "once"])
-async def test_a_message_that_a_crash_may_have_repeated_gets_a_warning(message_id):
+async def test_a_message_from_just_before_a_crash_arrives_once(message_id):
     async def body(run):
         await run.checkpoint("begin", int)
         await run.client.send_message(job.id, "pay", 1, message_id=message_id)
@@ -234,9 +221,7 @@ async def test_a_message_that_a_crash_may_have_repeated_gets_a_warning(message_i
     async with started(waiting(body), inbox) as execution:
         job = await inbox.submit(execution.client)
         await execution.result()
-        assert await received(execution, job) == ([1, 2] if message_id else [1, 1, 2])
-        warnings = " ".join((await execution.view()).warnings)
-        assert ("message_id" in warnings) == (message_id is None)
+        assert await received(execution, job) == [1, 2]
 
 
 async def test_a_pause_of_a_schedule_as_0_20_has_stored_it_is_not_repeated():

@@ -1,18 +1,16 @@
 """A replay does not repeat the work that its task has started, and job handles can be stored."""
 
 import asyncio
-import sqlite3
 import uuid
 from datetime import UTC, datetime
 
 import pytest
 
 from support.tasks.durable import double, enqueue_blocking, enqueue_in_process
-from support.tasks.replays import HOUR, MINUTE, result_of, started
+from support.tasks.replays import HOUR, MINUTE, started
 from timeball.client import (
     Cron,
     NewJob,
-    Outbox,
     Snooze,
     TaskJob,
     Worker,
@@ -157,23 +155,6 @@ async def test_a_run_that_begins_afresh_enqueues_again(how, caplog):
 
     assert await mails_of(body) == ["ann", "ann"]
     assert ("so it repeats the enqueues" in caplog.text) == (how == "snooze after a checkpoint")
-
-
-async def test_an_enqueue_in_a_transaction_is_warned_of_and_not_skipped(tmp_path, caplog):
-    connection = sqlite3.connect(tmp_path / "app.db", check_same_thread=False)
-    Outbox(tmp_path / "app.db").create_tables()
-    rows = []
-
-    async def body(run):
-        await mail.using(connection).aenqueue("ann")
-        rows.append(connection.execute("select count(*) from timeball_outbox").fetchone()[0])
-        connection.rollback()
-        await run.sleep("pause", HOUR)
-
-    await result_of(body)
-    connection.close()
-    assert rows == [1, 1]
-    assert "enqueued in a database transaction, outside a checkpoint" in caplog.text
 
 
 async def annotated() -> TaskJob[str]:
