@@ -281,6 +281,44 @@ async def is_not_ready(cluster: MixedCluster, name: str) -> None:
             await asyncio.sleep(POLL_S)
 
 
+async def zones_of_schedules(directory: Path) -> None:
+    """A schedule keeps its times, unless `deploy check` has named it before the upgrade."""
+    cluster = MixedCluster.in_directory(directory)
+    cluster.code = old = release(PREVIOUS, directory)
+    programs = Programs(directory, cluster.environment)
+    project = "compatibility.upgrades.zoned_project"
+
+    async def timeball(code: Path | None, *words: str):
+        return await programs.run_module(code, "timeball.client.cli", *words, "--json")
+
+    async def times() -> dict[str, tuple]:
+        async with Client(cluster.urls) as client:
+            views = [each async for each in client.schedules(consistency="strong")]
+        return {each.name: (each.description, each.next_at) for each in views}
+
+    async with cluster:
+        await timeball(old, "deploy", "apply", project)
+        await programs.run_module(old, project)
+        quartz = ("job", "create", "--name", "quartz", "--cron", "0 0 12 ? 7 2")
+        await timeball(old, *quartz)
+        before = await times()
+        checked = (await timeball(NEW, "deploy", "check", project))["declarations"]
+        named = {each["name"] for each in checked if each["name"] in before}
+        assert named == {"default.cron", "default.weeks"}, checked
+        for name in cluster.names:
+            await cluster.replace(name, NEW)
+            await cluster.wait_ready()
+        await reaches_newest_level(cluster)
+        await timeball(old, *quartz)  # as an old program does at each start
+        assert await times() == before
+        await timeball(NEW, "deploy", "apply", project)
+        after = await times()
+    assert {name for name in before if after[name] != before[name]} == named
+    assert after["default.cron"][1].endswith("07-01T13:00:00.000Z")
+    assert "at 09:00 (Europe/Berlin)" in after["default.weeks"][0]
+    print(f"  {len(before) - len(named)} schedules have kept their times, and {len(named)} not")
+
+
 SCENARIOS = {
     each.__name__: each
     for each in (
@@ -291,6 +329,7 @@ SCENARIOS = {
         stopped_cluster_of_0_16,
         directory_of_0_21,
         refused_roll,
+        zones_of_schedules,
     )
 }
 
