@@ -205,18 +205,41 @@ async def test_declaration_cannot_pause_a_queue(cluster):
 
 
 @virtual
-async def test_worker_whose_key_may_not_change_queues_warns_and_works(caplog):
+async def test_limit_holds_with_a_workers_key_and_an_operators_override_stays(caplog):
     nodes, app = await AuthNodes().start(), release(max_concurrency=1)
     client = nodes.client(await nodes.create_key("worker", "work", "submit"))
-    await app.ingest.submit(client)
+    for _ in range(5):
+        await app.ingest.submit(client)
     await run_briefly(client, app, seconds=40)
-    assert (app.peaks, await limits(nodes.client())) == ([1], (None, None))
-    assert sum("lacks the role `admin`" in each for each in warnings(caplog)) == 1
+    assert (app.peaks, warnings(caplog)) == ([1] * 5, [])
+    await nodes.client().update_queue("imports", max_concurrency=2)
+    await run_briefly(client, release(max_concurrency=9))
+    assert await limits(nodes.client()) == (2, None)
+
+
+@virtual
+async def test_key_that_only_submits_changes_no_limit():
+    nodes = await AuthNodes().start()
+    web = nodes.client(await nodes.create_key("web", "submit"))
+    assert await declare(web, release(max_concurrency=1)) == ["refused"]
+    assert await limits(nodes.client()) == (None, None)
+
+
+@pytest.mark.parametrize(
+    "setting", [{"archive_keep": timedelta(hours=1)}, {"max_pending": 10**9}, {"max_bytes": 10**12}]
+)
+@virtual
+async def test_workers_key_declares_all_but_what_takes_from_others(caplog, setting):
+    nodes, app = await AuthNodes().start(), release(max_concurrency=1, **setting)
+    client = nodes.client(await nodes.create_key("worker", "work", "submit"))
+    await run_briefly(client, app, seconds=40)
+    assert await limits(nodes.client()) == (1, None)
+    assert sum("needs the role `admin`" in each for each in warnings(caplog)) == 1
     assert await titles(nodes.client()) == ["The declaration of queue imports is not in effect"]
     assert await titles(nodes.client(await nodes.create_key("other", "read", queues=["x"]))) == []
     with pytest.raises(PermissionDenied):
         await declare(nodes.client(await nodes.create_key("far", "admin", queues=["x"])), app)
-    assert await declare(nodes.client(), app) == ["created"]
+    assert await declare(nodes.client(), app) == ["changed"]
     assert await declare(client, app) == ["unchanged"]
     assert await titles(nodes.client()) == []
 
