@@ -38,6 +38,7 @@ class NewCode:
         self._queues_without_app = {each.queue for each in found.tasks if each.app is None}
         self._app_queues = {(each.queue, each.app) for each in found.tasks if each.app}
         self._declared_apps = {(each.queue, each.name): each.app for each in declared}
+        self._aliases = {(x.queue, x.definition.get("alias_of")): x.name for x in declared}
         self._in_any_queue = found.in_any_queue
         self._is_new_app = bool(apps) and self._apps.isdisjoint(self._declared_apps.values())
 
@@ -53,6 +54,21 @@ class NewCode:
     def task_named(self, name: str) -> Task[..., Any] | None:
         """Return the task that has a name or an alias, in whichever queue."""
         return self._tasks.get((self._queue_of.get(name, ""), name))
+
+    def before_rename(self, queue: str, name: str) -> Task[..., Any] | None:
+        """Return the task as this code has it, if later code has renamed it to `name`."""
+        return self._tasks.get((queue, self._aliases.get((queue, name), "")))
+
+    def if_left_behind(self, job: FoundExecution) -> Verdict | None:
+        """Judge the run of a declared schedule that neither moves nor stops."""
+        if (task := self.task_named(job.task)) is None:
+            return None
+        return Verdict(
+            "error",
+            f"the new code has this task only in queue {task.queue!r}, and its schedule stays; "
+            f"check and apply with `--prune --queue {job.queue}`, or give another region's App its "
+            "own name",
+        )
 
     def declared_app(self, queue: str, name: str) -> str | None:
         """Return the app that has declared a task in a queue: "" for none, None if nothing has."""

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 SETTINGS_VARIABLE = "DJANGO_SETTINGS_MODULE"
 
+_APP = "timeball.client.django"
 _ALLOW_VARIABLE = "DJANGO_ALLOW_ASYNC_UNSAFE"
 _NAMED_SETTINGS = re.compile(
     rf"""^[^#\n]*["']{SETTINGS_VARIABLE}["']\s*(?:,|\]\s*=)\s*["']([\w.]+)["']""", re.MULTILINE
@@ -127,6 +128,14 @@ def set_up(settings: str) -> None:
     """Set Django up, for this process and those that it starts. Raises what the project raises."""
     os.environ[SETTINGS_VARIABLE] = settings
     import_module("django").setup()
+
+
+def installed_apps() -> InstalledApps | None:
+    """Return what `manage.py timeball_worker` serves; None if there is no such command."""
+    if not is_ready() or not sys.modules["django.apps"].apps.is_installed(_APP):
+        return None
+    backend = worker_backend(None)
+    return InstalledApps(backend.alias if backend else None)
 
 
 def tasks_modules() -> list[str]:

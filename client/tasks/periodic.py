@@ -94,7 +94,7 @@ class PeriodicTasks:
             tuple(sorted(others)),
             queues=tuple(sorted(queues)),
             versions=declaring_versions(tasks, modules),
-            app_queues={x.app.name: app_queue(x) for x, *_ in self._entries if x.app} or UNSET,
+            app_queues={x.app.name: app_queue(x) for x in tasks if x.app} or UNSET,
         )
 
     def _module_name(self, module: str) -> str:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
+from timeball.cluster.api.writes.declarations.rival_fleets import next_lasting_s
 from timeball.cluster.dispatch.worker_registry import Presence, WorkerRegistry
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.schema.declarations import Subject
@@ -21,6 +22,7 @@ class Liveness:
     """What one node takes as repeated without a request, until `release`."""
 
     def __init__(self, services: Services) -> None:
+        self._services = services
         self._dispatcher = services.dispatcher
         self._holds = services.declaration_holds
         # Requests interleave, so a context variable tells whose request has confirmed a subject.
@@ -66,4 +68,5 @@ class Liveness:
         registry = self._dispatcher.workers()
         listed = (each for name in registry.names() for each in registry.of_worker(name))
         until_ms = min((each.until_ms for each in listed), default=_FOREVER_MS)
-        return min((until_ms - registry.monotonic_ms()) / 1_000, self._holds.next_lapse_s())
+        listed_s = (until_ms - registry.monotonic_ms()) / 1_000
+        return min(listed_s, self._holds.next_lapse_s(), next_lasting_s(self._services))

@@ -88,6 +88,8 @@ class ScheduleJudge:
     def _judge(
         self, job: Job, recurrence: Recurrence, succeeded_ms: int
     ) -> tuple[HealthStatus, str]:
+        if recurrence.stopped:
+            return "paused", f"It has stopped, because {recurrence.stopped}"
         if recurrence.parked:
             return "blocked", f"It has stopped after an error: {recurrence.parked}"
         failure = _failure(job, recurrence, succeeded_ms)

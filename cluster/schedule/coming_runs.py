@@ -46,7 +46,7 @@ def later_runs(recurrence: Recurrence, now_ms: int) -> LaterRuns | None:
     after_ms = recurrence.planned_ms
     limit = max(timetable.max_runs - recurrence.made, 0) if timetable.max_runs else None
     # A paused schedule does not move, but has later runs if its pause has an end.
-    if limit == 0 or not (recurrence.moves or recurrence.resume_ms):
+    if limit == 0 or recurrence.stopped or not (recurrence.moves or recurrence.resume_ms):
         return None
     # Jitter delays each run, so a nominal time up to that long ago has yet to come due.
     present_ms = now_ms - recurrence.offset_ms

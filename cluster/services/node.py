@@ -69,7 +69,7 @@ class Holds:
     def enter(self, term: int) -> None:
         """Call this first in each request. It forgets what an earlier term saw."""
         # Nothing else removes subjects. Forgetting is safe, because it only prolongs the holds.
-        if term != self._term or len(self._confirmed_s) > 4 * MAX_DECLARATIONS:
+        if term != self._term or len(self._confirmed_s) > 6 * MAX_DECLARATIONS:
             self._term = term
             self._since_s = _now_s()
             self._confirmed_s.clear()

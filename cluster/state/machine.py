@@ -294,6 +294,7 @@ def _apply_counted(rule: Rule, store: Store, operation: object) -> object:
 
 DECLARING: Final = (
     operations.DeclareJob,
+    operations.SetStopped,
     operations.DeclareTask,
     operations.DeclareQueue,
     operations.DeclareLimit,

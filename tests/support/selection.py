@@ -65,7 +65,7 @@ TIERS = {
         *_in("unit/client/api", "public_surface"),
         *_in("unit/client/cli", "cli_help"),
         *_in("unit/client/deploy_check", "random_programs replayed_runs"),
-        *_in("unit/client/hosting", "periodic_tasks version_in_charge"),
+        *_in("unit/client/hosting", "periodic_tasks schedules_follow_code version_in_charge"),
         *_in("unit/cluster", "stuck_causes"),
         *_in("unit/cluster/api/auth", "auth_every_endpoint sensitive_every_endpoint"),
         *_in("unit/cluster/api/endpoints", "http_numbers"),
@@ -110,6 +110,7 @@ TIERS = {
         *_in("properties", "catchup_model core_interpreted cron_model"),
         *_in("properties", "state_model timetable_model workflow_model"),
         "properties/test_schedule_life_model.py::test_seeded_",
+        "properties/test_deploy_model.py::test_seeded_",
         *_in("unit/cluster/dispatch", "dispatch_nights"),
         "unit/cluster/bulk/test_reactions_on_nodes.py::test_bulk_cancel_of_100_000",
         # Large cases of what cheaper tests also cover.

@@ -27,26 +27,26 @@ _REALLY_RUNS = (
     "really runs, including hooks and `finally` blocks."
 )
 
-_modules = click.argument("modules", nargs=-1, required=True, metavar="MODULE...")
-
-
-@click.group()
-def deploy() -> None:
-    """Check new code against the cluster, and apply what it declares."""
-
-
-@deploy.command()
-@_modules
-@flag(
-    "--prune",
-    "Remove the schedules, queue limits and tasks that these modules no longer declare. "
-    "Move the schedules whose task has another queue now.",
-)
-@repeatable(
+_modules = click.argument("modules", nargs=-1, metavar="[MODULE]...")
+_queues = repeatable(
     "--queue",
     "With --prune: also prune this queue, which no task of the modules uses now.",
     to="queues",
 )
+
+
+@click.group()
+def deploy() -> None:
+    """Check new code against the cluster, and apply what it declares.
+
+    In a Django project, both commands also see all that `manage.py timeball_worker` serves.
+    """
+
+
+@deploy.command()
+@_modules
+@flag("--prune", "Delete the schedules, queue limits and tasks that the code no longer declares.")
+@_queues
 @repeatable("--reset", "Undo edits of this schedule, and start it again if it has ended.")
 @flag("--dry-run", "Show what would happen, and change nothing.")
 @with_client
@@ -58,7 +58,9 @@ def apply(cli: CliContext, /, modules: tuple[str, ...], **options: Any) -> None:
     Changing a limit needs the role `admin`.
     """
     with exit_on_error(WorkerStartError):
-        application = discover(modules, allow_empty=True, prunes=options["prune"])
+        application = discover(
+            modules, allow_empty=True, prunes=options["prune"], whole_project=True
+        )
         # As for a worker, the modules name the cluster if the options and the environment do not.
         cli = cli._replace(connection=application.choose_cluster(cli.connection))
         results = cli.call(Deploy(application, **options).send)
@@ -78,6 +80,7 @@ class _Report(msgspec.Struct):
 @deploy.command()
 @_modules
 @flag("--prune", "List what `deploy apply --prune` would remove.")
+@_queues
 @flag("--replay", f"Also replay unfinished runs with this code. {_REALLY_RUNS}")
 @option(
     "--sample N",
@@ -94,37 +97,43 @@ class _Report(msgspec.Struct):
 )
 @with_client
 def check(
-    cli: CliContext, /, modules: tuple[str, ...], prune: bool, replay: bool, **sampling: Any
+    cli: CliContext,
+    /,
+    modules: tuple[str, ...],
+    prune: bool,
+    queues: tuple[str, ...],
+    replay: bool,
+    **sampling: Any,
 ) -> None:
     """Show what deploying these modules would change or break. Exit with 1 if it would do harm.
 
-    It lists the declarations that would change, and the pending jobs that this code could not run.
-    It changes nothing in the cluster, and needs only the role `read`.
+    It lists the declarations that would change, the schedules that would stop, and the pending jobs
+    that this code could not run. It changes nothing in the cluster, and needs only the role
+    `read`.
     """
     # Options that are not given are left out, so that the defaults of `ReplayOptions` apply.
     if (sampling := only_given(sampling)) and not replay:
         raise click.UsageError("--sample, --sample-time and --show-sensitive require --replay")
     with exit_on_error(WorkerStartError), redirect_stdout(sys.stderr):  # the modules may print
-        application = discover(modules, allow_empty=True, prunes=prune)
+        application = discover(modules, allow_empty=True, prunes=prune, whole_project=True)
         cli = cli._replace(connection=application.choose_cluster(cli.connection))
         changes = cli.call(
-            lambda client: declarations.changes_of(Deploy(application, prune), client)
+            lambda client: declarations.changes_of(
+                Deploy(application, prune, queues=queues), client
+            )
         )
-        pruned = [each.name for each in changes if each.status == "removed"]
         options = ReplayOptions(**sampling) if replay else None
         if replay:
             output.note(_REALLY_RUNS)
         with _without_worker_log():
-            jobs = cli.call(lambda client: check_jobs(client, application, options, pruned))
+            jobs = cli.call(
+                lambda client: check_jobs(
+                    client, application, options, changes, queues if prune else ()
+                )
+            )
     cli.show(_Report(changes, jobs), _render_report)
     if names := declarations.not_applied(changes):
         raise click.ClickException(f"would not be applied: {', '.join(names)}")
-    # `beside` names the same schedule in its task's former queue. Both would fire.
-    if not prune and (doubled := [each.beside for each in changes if each.beside]):
-        raise click.ClickException(
-            f"would get a second schedule in another queue: {', '.join(doubled)}; to move them, "
-            "check and apply with --prune"
-        )
     if jobs.hurts:
         raise click.ClickException("this deploy would hurt unfinished jobs")
 

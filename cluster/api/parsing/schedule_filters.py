@@ -33,7 +33,8 @@ def state_of(job: Job) -> messages.ScheduleState:
     assert job.recurrence is not None
     if job.recurrence.parked:
         return "parked"
-    return "paused" if job.recurrence.paused_ms else "active"
+    # Clients decode a fixed set of states, so a stopped schedule has none of its own.
+    return "paused" if job.recurrence.paused_ms or job.recurrence.stopped else "active"
 
 
 class ScheduleFilter:

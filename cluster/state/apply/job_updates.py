@@ -20,7 +20,12 @@ from timeball.cluster.state.apply.durable.tables import begin_turn, start_deadli
 from timeball.cluster.state.apply.executions import skip_as_expired, touch_shared_line
 from timeball.cluster.state.apply.jobs import create, shared_policy
 from timeball.cluster.state.apply.overlap import skip_expired_of
-from timeball.cluster.state.apply.timetables import end_paused, find_timetable, reset_to_present
+from timeball.cluster.state.apply.timetables import (
+    end_paused,
+    end_stop,
+    find_timetable,
+    reset_to_present,
+)
 from timeball.cluster.state.indexes.ended_schedules import is_repeat
 from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.events import EventKind
@@ -35,7 +40,12 @@ from timeball.cluster.state.model.records import (
     Runs,
 )
 from timeball.cluster.state.model.schedule_migration import immediate_ms_of
-from timeball.cluster.state.model.schedule_records import ends_at_put, go_on_from, takes_up
+from timeball.cluster.state.model.schedule_records import (
+    ends_at_put,
+    go_on_from,
+    owner_tag,
+    takes_up,
+)
 from timeball.cluster.state.model.sizes import definition_bytes
 from timeball.cluster.state.model.task_schedules import (
     after_edit,
@@ -320,6 +330,8 @@ def _change_recurring(
             _define(store, job, replace(definition, version=job.version), options)
             store.recharge_job(job)
             return ChangeStatus.UNCHANGED
+    if recurrence.stopped and owner_tag(options) != owner_tag(job.options):
+        end_stop(store, job)  # it no longer depends on any code
     if replanned:
         run_definitions.before_new_times(store, job, recurrence, timetable)
     if redefined:

@@ -439,7 +439,8 @@ def died(store: Store, execution: Execution) -> None:
     recurrence = job.recurrence
     if recurrence is None or not recurrence.timetable.pause_on_failure:
         return
-    if recurrence.moves or job.timetable_advances:  # a timed pause becomes a lasting one
+    # A timed pause becomes a lasting one. A stopped schedule must not return without the pause.
+    if recurrence.moves or job.timetable_advances or (recurrence.stopped and not recurrence.ended):
         _pause(store, job, recurrence, FAILURE)
 
 
@@ -477,6 +478,19 @@ def end_paused(store: Store, job: Job) -> None:
     recurrence.skips = 0
     recurrence.skipping_ms = 0
     _end(store, job)
+
+
+def end_stop(store: Store, job: Job) -> None:
+    """Let a schedule go on from the present, if it is stopped; see `schedule_stops`."""
+    record = job.recurrence
+    if record is None or not record.stopped:
+        return
+    store.unplan(job)
+    record.stopped = ""
+    record.skip_to_ms = max(store.log_time_ms - record.offset_ms, 0)
+    store.plan(job)
+    store.touched.append(job)
+    store.events.of_job(job, EventKind.JOB_UPDATED)
 
 
 def find_timetable(job: Job | None) -> Recurrence | ChangeStatus:

@@ -12,7 +12,8 @@ from timeball.cluster.state.apply.deletions import cancel_jobs
 from timeball.cluster.state.apply.job_updates import put_job
 from timeball.cluster.state.apply.queues import replace_settings
 from timeball.cluster.state.apply.schedule_moves import move_schedule
-from timeball.cluster.state.apply.timetables import pause_job
+from timeball.cluster.state.apply.schedule_stops import set_stopped
+from timeball.cluster.state.apply.timetables import end_stop, pause_job
 from timeball.cluster.state.hooks import Feature, Section
 from timeball.cluster.state.indexes.registries import task_size
 from timeball.cluster.state.schema import feature_levels
@@ -34,6 +35,7 @@ from timeball.cluster.state.schema.operations import (
     DeclareTask,
     PauseJob,
     PutJob,
+    SetStopped,
 )
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
 from timeball.cluster.state.schema.settings import ACTIVE, DEFAULT_QUEUE_SETTINGS, LIMITS
@@ -79,6 +81,8 @@ def declare_job(store: Store, operation: DeclareJob) -> Changed:
     if changed.status in _APPLIED:
         store.declarations.discard(evicted)
         store.declarations.put(_with_superseded(new, before))
+        if new.name in store.names:
+            end_stop(store, store.names[new.name])
     return changed
 
 
@@ -206,7 +210,12 @@ def _load_task(store: Store, record: TaskDeclaration) -> str | None:
 
 
 FEATURE: Feature = Feature(
-    rules={DeclareJob: declare_job, DeclareQueue: declare_queue, DeclareTask: declare_task},
+    rules={
+        DeclareJob: declare_job,
+        SetStopped: set_stopped,
+        DeclareQueue: declare_queue,
+        DeclareTask: declare_task,
+    },
     sections=(
         Section(
             15,

@@ -558,6 +558,7 @@ RecurrenceRecord: Any = layout(
     ("skipping_ms", "int", 0),
     ("immediate_ms", "int", 0),
     ("resumed_ms", "int", 0),
+    ("stopped", "str", ""),  # feature level 23
 )
 NO_IMMEDIATE_RUN: Final = -1
 RunDetails = tuple[Origin | None, Definition | None, int | None]
@@ -641,6 +642,8 @@ class Recurrence:
         self.pause_reason = ""
         self.parked = ""
         """Why it is parked; "" if it is not."""
+        self.stopped = ""
+        """Why it has stopped, if no code declares it; see `apply.schedule_stops`."""
         self.skip_to_ms = 0
         """Nominal times up to this one fell within a pause that has ended."""
         self.resume_ms = 0
@@ -793,9 +796,11 @@ class Recurrence:
             or self.skipping_ms
             or self.immediate_ms
             or self.resumed_ms
+            or self.stopped
         ):
             newer = (self.caught_up_ms, self.resume_ms, self.skips, self.skipping_ms)
-            return (*fields, self.deleted, *newer, self.immediate_ms, self.resumed_ms)
+            fields = (*fields, self.deleted, *newer, self.immediate_ms, self.resumed_ms)
+            return (*fields, self.stopped) if self.stopped else fields
         if self.deleted:
             return (*fields, True)
         if successes or previous:
@@ -818,6 +823,7 @@ class Recurrence:
         recurrence.paused_ms = record.paused_ms
         recurrence.pause_reason = record.pause_reason
         recurrence.parked = record.parked
+        recurrence.stopped = record.stopped
         recurrence.skip_to_ms = record.skip_to_ms
         recurrence.history = record.history or _EMPTY_LIST
         recurrence.asked = record.asked or _EMPTY_DICT
@@ -838,8 +844,8 @@ class Recurrence:
 
     @property
     def moves(self) -> bool:
-        """Whether it has not ended and is not paused or parked."""
-        return not (self.ended or self.paused_ms or self.parked)
+        """Whether it has not ended and is not paused, parked or stopped."""
+        return not (self.ended or self.paused_ms or self.parked or self.stopped)
 
     @property
     def awaits_end(self) -> bool:

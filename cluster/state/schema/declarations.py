@@ -51,13 +51,21 @@ class Declaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The reason for its job's pause, if that job was removed while it was paused."""
     resume_ms: int = 0
     """When that pause ends by itself (level 19)."""
+    moved_to: str = ""
+    """The name that its schedule got, if it was removed by a move (level 23)."""
+    may_move_back: bool = False
+    """Whether that move was no prune's, so that this queue may yet turn out to be a region."""
 
     def stored(self) -> tuple[object, ...]:
         """Return the fields as snapshots store them: without the trailing defaults."""
         # Here and below, the same state must give the same bytes as in a release without these
         # fields.
         fields = msgspec.structs.astuple(self)
-        return fields if self.resume_ms else fields[: -2 if self.pause is None else -1]
+        if self.moved_to or self.may_move_back:
+            return fields
+        if self.resume_ms:
+            return fields[:-2]
+        return fields[:-4] if self.pause is None else fields[:-3]
 
     def is_valid(self) -> bool:
         """Check the limits."""
@@ -65,6 +73,7 @@ class Declaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
             0 < len(self.name) <= MAX_QUEUE_CHARS
             and 0 < len(self.queue) <= MAX_QUEUE_CHARS
             and len(self.module) <= MAX_MODULE_CHARS
+            and len(self.moved_to) <= MAX_QUEUE_CHARS
             and len(self.pause or "") <= MAX_REASON_CHARS
             and len(self.fingerprint) <= MAX_FINGERPRINT_CHARS
             and len(self.superseded) <= MAX_SUPERSEDED

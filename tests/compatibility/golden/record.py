@@ -1087,7 +1087,12 @@ class Recorder:
         is_versioned = "shop" in self.machine.declarations.versions.order
         if is_versioned and job and self.rng.random() < 0.3:  # a removal keeps the pause
             return operations.PauseJob(job.id, "é")
+        may_stop = self.machine.level >= operations.SetStopped.LEVEL
+        if may_stop and job and self.rng.random() < 0.5:
+            return operations.SetStopped(job.id, self.rng.choice(["é", ""]))
         declaration = Declaration(name, "q", "shop/m" if is_versioned else "m", fingerprint)
+        if may_stop and not fingerprint:
+            declaration = msgspec.structs.replace(declaration, moved_to="q.c", may_move_back=True)
         other = self.machine.named("q.a" if name == "q.b" else "q.b")
         moved = other.id if other and self.rng.random() < 0.3 else 0
         put = new if fingerprint else None

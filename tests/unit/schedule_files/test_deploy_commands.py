@@ -119,14 +119,14 @@ def test_schedule_whose_end_has_passed_is_no_problem_for_a_new_cluster(cluster, 
     assert not jobs()
 
 
-def test_check_refuses_a_second_schedule_in_another_queue_unless_it_is_moved(checkout, jobs):
+def test_check_says_that_a_schedule_will_move(checkout, jobs):
     checkout(seconds=60)
     run("deploy apply shop")
     checkout(schedules=())
     sys.modules["shop"].app.task(name="report", queue="slow", schedule=Every(interval_ms=60_000))(
         lambda: None
     )
-    assert "second schedule in another queue: default.report" in run("deploy check shop", code=1)
+    assert "it runs as 'default.report', and moves when" in run("deploy check shop")
     for command in ("check", "apply"):
         assert "moved to slow.report" in run(f"deploy {command} shop --prune")
     assert list(jobs()) == ["slow.report"]

@@ -1,11 +1,11 @@
-"""Finds the job that a declared schedule had before its task got another queue.
+"""Decides whether a declared schedule moves, now that its task has another queue.
 
-The name of a declared job begins with its queue, so the new code declares a second one. That may be
-a move, or a second region. `former` finds the old job if the program vouches for its queue, or if
-one deployment of an app has had both queues (see `task_schedules.lookups`). `may_take` says whether
-a prune moves it.
+The name of a declared job begins with its queue, so the new code declares another name, which is
+a *namesake* of the old one. That is a deploy, or a second region, and at first they look alike. So
+the schedule stays where it is while workers there declare it, and moves when they have stopped. If
+they outlast any deploy, they are a region, and each queue has a schedule from then on.
 
-These rules are frozen. docs/reference/edge-cases/schedules.md has their table.
+A queue is *covered* if a task of the request's program uses it, so it is no other region's.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 from functools import cached_property
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 from msgspec import msgpack
 
@@ -24,11 +24,9 @@ from timeball.cluster.api.parsing.schedules import parse_schedule
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.writes.declarations.precedence import Precedence
 from timeball.cluster.api.writes.declarations.reconciler import owner_of
-from timeball.cluster.api.writes.declarations.rival_fleets import (
-    LONGEST_DEPLOY_S,
-    has_lasting_fleets,
-)
+from timeball.cluster.api.writes.declarations.rival_fleets import has_lasting_fleets, note_wait
 from timeball.cluster.api.writes.task_schedules import lookups
+from timeball.cluster.dispatch.worker_registry import Presence
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.model.schedule_records import has_ended
 from timeball.cluster.state.schema.declarations import Declaration, app_of_module
@@ -36,8 +34,16 @@ from timeball.cluster.state.schema.declarations import Declaration, app_of_modul
 _HASH = re.compile(r"-[0-9a-f]{16}\Z")
 
 
+class Former(NamedTuple):
+    """A schedule in its task's former queue, and what becomes of it."""
+
+    known: Declaration
+    job: Job
+    fate: Literal["moves", "waits", "stays"]
+
+
 class Moves:
-    """Serves one request, which declares or spares `names`, and vouches for `queues`."""
+    """Serves one request, which declares or spares `names`, and covers `queues`."""
 
     def __init__(
         self,
@@ -53,48 +59,101 @@ class Moves:
         self._call = rule.call
         self._state = rule.call.services.state
         self._left: dict[str, dict[str, list[tuple[Declaration, Job]]]] = {}
-        self._postponed: dict[str, list[tuple[str, str]]] = {}
-        """Names with their queues, by `_start`."""
+        self._regions: dict[tuple[str, str], bool] = {}
 
-    def former(self, declared: messages.DeclaredJob) -> tuple[Declaration, Job] | None:
-        """Return a schedule's declaration and job in its former queue. Each is found once."""
+    def former(self, declared: messages.DeclaredJob) -> Former | None:
+        """Return the schedule that a declaration may take over. Each is found once."""
+        # Without `queues`, a request may lack some of its program's names.
+        if not self._body.queues or self._body.submit:
+            return None
         left = self._left_by(declared.module)
-        app = app_of_module(declared.module)
-        # A submit only creates, and a draining version declares nothing, so neither moves a job.
-        if not left or self._body.submit or self._rule.drains(app):
+        if not left or self._rule.drains(app_of_module(declared.module)):
             return None
         payload = decode_value(declared.job.payload, "payload")
         candidates = left.get(called_task(payload), [])
-        for at, (known, job) in enumerate(candidates):
-            if _is_same(declared, payload, known, job) and self._has_left(declared, known, job):
-                return candidates.pop(at)
-        return None
+        found = [
+            (known, job)
+            for known, job in candidates
+            if _is_same(declared, payload, known, job) and self._has_left(declared, known, job)
+        ]
+        if not found:
+            return None
+        known, job = found[0]
+        candidates.remove(found[0])
+        is_covered = known.queue in self._queues
+        if is_covered and self._body.prune:
+            return Former(known, job, "moves")
+        has_own = self._state.named(declared.name) is not None
+        if has_own or (not is_covered and (len(found) > 1 or self.is_region(known))):
+            return Former(known, job, "stays")
+        return Former(known, job, self._fate(declared, known, job))
 
-    def may_take(self, declared: messages.DeclaredJob, known: Declaration) -> bool:
-        """Return whether a prune moves the schedule that `former` has found."""
-        if known.queue in self._queues:
-            return True
+    def _fate(
+        self, declared: messages.DeclaredJob, known: Declaration, job: Job
+    ) -> Literal["moves", "waits", "stays"]:
+        services = self._call.services
         app = app_of_module(known.module)
-        app_queue = (self._body.app_queues or {})[app]  # `former` has matched it
-        # Fleets that outlast a deploy are probably two environments, and each keeps its schedule.
-        if has_lasting_fleets(self._call.services, app, app_queue):
+        app_queue = (self._body.app_queues or {}).get(app, "")
+        # Two versions are a deploy, however long it takes.
+        is_deploy = self._rule.is_of_other_version(known)
+        may_be_region = not is_deploy and known.queue not in self._queues
+        if may_be_region and has_lasting_fleets(services, app, app_queue):
+            return "stays"
+        if not self.is_served(known, job):
+            return "moves"
+        if is_deploy:
+            return "waits"
+        if not self._rule.dry_run and note_wait(services, known, declared.job.queue):
+            return "stays"
+        return "waits"
+
+    def is_served(self, known: Declaration, job: Job) -> bool:
+        """Return whether a worker runs that declares a schedule and serves its queue.
+
+        The hold alone would leave the runs without a worker for two minutes after the last one
+        has signed off.
+        """
+        if is_stopped(job) or not self._rule.is_held(("schedule", known.name, known.queue)):
             return False
-        return (declared.job.queue, _task_of(declared)) not in self._scheduled_tasks
+        workers = self._call.services.dispatcher.workers()
+        is_unheard = not workers.is_complete and workers.last_seen_ms(known.queue) is None
+        if is_unheard and not (self._rule.force or self._body.prune):
+            return True  # a new leader has yet to hear from them
+        return any(_has_as_own(each, job.options.task) for each in workers.of_queue(known.queue))
 
-    def postpone(self, name: str) -> None:
-        """Record a job that the code declares, but that this request does not put."""
-        # The request may have only the name. Its queue ends at one of the dots.
-        for dot in re.finditer(r"\.", name):
-            if (queue := name[: dot.start()]) in self._queues:
-                self._postponed.setdefault(_start(name, queue), []).append((name, queue))
+    def is_region(self, known: Declaration) -> bool:
+        """Return whether a schedule's queue runs others that also run in the request's queues."""
+        key = known.module, known.queue
+        if key not in self._regions:
+            self._regions[key] = any(
+                self.has_twin(other, job)
+                for other in self._state.declarations.of_module(known.module)
+                if other.queue == known.queue and (job := self._call.named_job(other.name))
+            )
+        return self._regions[key]
 
-    def successor(self, known: Declaration, job: Job) -> str:
-        """Return the postponed name to which a later prune may move a schedule; else ""."""
-        for name, queue in self._postponed.get(_start(known.name, known.queue), ()):
-            is_namesake = _are_namesakes(name, queue, job.options.task, known)
-            if is_namesake and self._may_succeed(name, known, job):
-                return name
-        return ""
+    def has_twin(self, known: Declaration, job: Job) -> bool:
+        """Return whether the program's namesake of a schedule has a job of its own."""
+        return any(map(self._call.named_job, self.namesakes(known, job)))
+
+    def namesakes(self, known: Declaration, job: Job) -> list[str]:
+        """Return the names under which the program has a schedule in other queues."""
+        return [
+            name
+            for name, queue in self._names_by_start.get(_start(known.name, known.queue), ())
+            if _are_namesakes(name, queue, job.options.task, known)
+            and self._may_succeed(name, known, job)
+        ]
+
+    @cached_property
+    def _names_by_start(self) -> dict[str, list[tuple[str, str]]]:
+        found: dict[str, list[tuple[str, str]]] = {}
+        for name in (*(each.name for each in self._body.jobs), *self._body.others):
+            # The request may have only the name. Its queue ends at one of the dots.
+            for dot in re.finditer(r"\.", name):
+                if (queue := name[: dot.start()]) in self._queues:
+                    found.setdefault(_start(name, queue), []).append((name, queue))
+        return found
 
     def _may_succeed(self, name: str, known: Declaration, job: Job) -> bool:
         """It may, unless the cluster knows the name as that of another schedule."""
@@ -109,34 +168,11 @@ class Moves:
             return False
         return _arguments_agree(name, msgpack.decode(new.payload), known, job)
 
-    @cached_property
-    def _scheduled_tasks(self) -> set[tuple[str, str]]:
-        """The queues and tasks of the request's jobs that the cluster has already."""
-        return {
-            (declared.job.queue, _task_of(declared))
-            for declared in self._body.jobs
-            if (known := self._state.declarations.get(declared.name)) and known.fingerprint
-        }
-
-    def is_moved(self, removed: Declaration) -> bool:
-        """Return whether the request has a removed schedule in another queue now."""
-        for declared in self._jobs_by_start.get(_start(removed.name, removed.queue), ()):
-            task = _task_of(declared)
-            if _are_namesakes(declared.name, declared.job.queue, task, removed):
-                return self._is_of_deployment(removed, task)
-        return False
-
-    @cached_property
-    def _jobs_by_start(self) -> dict[str, list[messages.DeclaredJob]]:
-        found: dict[str, list[messages.DeclaredJob]] = {}
-        for declared in self._body.jobs:
-            found.setdefault(_start(declared.name, declared.job.queue), []).append(declared)
-        return found
-
-    def _is_of_deployment(self, known: Declaration, name: str) -> bool:
+    def is_of_deployment(self, known: Declaration, job: Job) -> bool:
+        """Return whether a schedule's app had the same default queue as the request's has."""
         app = app_of_module(known.module)
         app_queues = self._body.app_queues or {}
-        task = lookups.declared(self._state, name, app, known.queue)
+        task = lookups.declared(self._state, job.options.task, app, known.queue)
         return task is not None and app_queues.get(app) == lookups.app_queue_of(task)
 
     def _left_by(self, module: str) -> dict[str, list[tuple[Declaration, Job]]]:
@@ -150,7 +186,7 @@ class Moves:
                     if job is not None and owner_of(job) == messages.CODE_OWNER:
                         left.setdefault(job.options.task, []).append((known, job))
             for candidates in left.values():
-                # A queue that the program vouches for comes first: the others may be regions.
+                # A covered queue comes first: the others may be regions.
                 candidates.sort(key=lambda each: each[0].queue not in self._queues)
         return self._left[module]
 
@@ -160,23 +196,26 @@ class Moves:
             plan = parse_schedule(declared.job.schedule, "", now_ms, former=job.timetable)
             if plan.timetable != job.timetable:  # other times begin a new round
                 return False
-        if known.queue in self._queues:
+        if known.queue in self._queues or self.is_of_deployment(known, job):
             return True
-        if not self._is_of_deployment(known, job.options.task):
-            return False
-        new = self._state.named(declared.name)
-        both_ms = 0 if new is None else now_ms - max(new.created_ms, job.created_ms)
-        is_served = self._rule.is_held(("schedule", known.name, known.queue))
-        return not (is_served and both_ms >= LONGEST_DEPLOY_S * 1_000)  # as two regions are
+        own = self._state.declarations.get(declared.name)
+        return own is not None and own.may_move_back and own.moved_to == known.name
+
+
+def is_stopped(job: Job | None) -> bool:
+    """Return whether a job is a schedule that has stopped because no code declares it."""
+    return job is not None and job.recurrence is not None and bool(job.recurrence.stopped)
+
+
+def _has_as_own(worker: Presence, task: str) -> bool:
+    """Whether a worker's code may give a task the queue of this entry, and not only a copy."""
+    tasks = worker.profile.tasks
+    return (tasks is None or task in tasks) and task not in (worker.own_queues or ())
 
 
 def _start(name: str, queue: str) -> str:
     """Return the start of a name after its queue, which shortening leaves as it is."""
     return _HASH.sub("", name.removeprefix(queue))[:24]
-
-
-def _task_of(declared: messages.DeclaredJob) -> str:
-    return called_task(decode_value(declared.job.payload, "payload"))
 
 
 def _is_same(declared: messages.DeclaredJob, payload: Any, known: Declaration, job: Job) -> bool:

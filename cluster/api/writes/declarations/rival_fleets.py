@@ -6,32 +6,46 @@ stops soon. One that *lasts* is probably another environment, such as production
 For a task of an app, `Services.rivals` has the queue of the fleet whose declaration is not in
 effect, and the times of the first and the latest request of such a fleet. Only the leader knows
 them. Each deploy of either fleet puts its declaration in effect, and the time goes on.
+It has the same times for the declared schedules that wait to move (see `moves`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from typing import Final
 
 from timeball.cluster.api.writes.declarations.unapplied import MAX_UNAPPLIED
 from timeball.cluster.api.writes.task_schedules.lookups import app_queue_of
 from timeball.cluster.services.node import Services
-from timeball.cluster.state.schema.declarations import Subject, TaskDeclaration
+from timeball.cluster.state.schema.declarations import Declaration, Subject, TaskDeclaration
 
 LONGEST_DEPLOY_S: Final = 600
 
 
 def note_rival(services: Services, task: TaskDeclaration, queue: str) -> None:
     """Record that a worker of the same deployment has the task in another queue."""
-    subject = _subject(task.name, task.app, app_queue_of(task))
+    _note(services, _subject(task.name, task.app, app_queue_of(task)), queue)
+
+
+def note_wait(services: Services, known: Declaration, queue: str) -> bool:
+    """Record that a schedule waits to move to `queue`. Return whether both fleets have lasted."""
+    subject = "wait", known.module, f"{known.queue}/{queue}"
+    return _note(services, subject, queue) >= LONGEST_DEPLOY_S
+
+
+def _note(services: Services, subject: Subject, queue: str) -> float:
+    """Return for how many seconds both fleets have been running."""
     now_s = asyncio.get_running_loop().time()
     holds = services.declaration_holds
     _, since_s, _ = services.rivals.pop(subject, (queue, now_s, now_s))
-    # Once the hold has lapsed, the other fleet had stopped, so its time starts again.
-    services.rivals[subject] = queue, since_s if holds.is_held(subject) else now_s, now_s
+    if not holds.is_held(subject):  # the other fleet had stopped, so its time starts again
+        since_s = now_s
+    services.rivals[subject] = queue, since_s, now_s
     holds.confirm(subject)
     if len(services.rivals) > MAX_UNAPPLIED:
         del services.rivals[next(iter(services.rivals))]
+    return now_s - since_s
 
 
 def rivalry(services: Services, task: TaskDeclaration) -> str:
@@ -51,6 +65,13 @@ def has_lasting_fleets(services: Services, app: str, app_queue: str) -> bool:
     """Return whether two fleets have lasted that differ in any task. A new task shows none yet."""
     subjects = (x for x in services.rivals if x == _subject(x[1], app, app_queue))
     return any(_lasting_queue(services, subject) for subject in subjects)
+
+
+def next_lasting_s(services: Services) -> float:
+    """Return in how many seconds two fleets will next have outlasted a deploy."""
+    now_s = asyncio.get_running_loop().time()
+    left_s = (since_s + LONGEST_DEPLOY_S - now_s for _, since_s, _ in services.rivals.values())
+    return min((each for each in left_s if each > 0), default=math.inf)
 
 
 def _subject(task: str, app: str, app_queue: str) -> Subject:

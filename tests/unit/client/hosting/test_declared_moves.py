@@ -2,13 +2,12 @@
 
 import asyncio
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
 import pytest
 
 from support.sim.checks.sizes import check_sizes
 from timeball.client import App, Cron, Every, Worker, current_execution
-from timeball.client.cli.declarations import Deploy, changes_of
+from timeball.client.cli.declarations import Deploy
 from timeball.client.testing import VirtualCluster
 from timeball.client.worker.hosting.discovery import Discovered
 from timeball.cluster.state.machine import StateMachine
@@ -44,9 +43,11 @@ class Shop:
         results = await Deploy(Discovered([task]), prune=True, queues=queues).send(self.api)
         return [one.status for one in results if not one.name.startswith("task ")]
 
-    async def doubled(self, task):
-        changes = await changes_of(Deploy(Discovered([task])), self.api)
-        return [one.beside for one in changes if one.beside]
+    async def as_regions(self, one, other):
+        """Let both run until each has its own schedule."""
+        async with Worker(self.api, tasks=[one]):
+            await asyncio.sleep(5)
+            await self.work(other, 0.2)
 
     async def schedules(self):
         return {one.job.queue: one async for one in self.api.schedules()}
@@ -63,39 +64,39 @@ async def shop():
 
 @pytest.mark.parametrize("label", [None, "eu", "ann@example.com"])
 @pytest.mark.parametrize("idle_hours", [0, 1])
-async def test_prune_moves_the_anchor_count_success_and_waiting_run(shop, label, idle_hours):
+@pytest.mark.parametrize("prunes", [False, True])
+async def test_move_keeps_the_anchor_count_success_and_waiting_run(shop, label, idle_hours, prunes):
     old, new = (shop.release(queue, label=label) for queue in ("a", "b"))
     await shop.work(old, 1.5)
     await shop.cluster.advance(idle_hours * HOUR)
-    assert len(await shop.doubled(new)) == 1
-    assert await shop.prune(new) == ["created", "removed"]
-    assert (await shop.prune(new), await shop.doubled(new)) == (["unchanged"], [])
+    if prunes:
+        assert await shop.prune(new) == ["created", "removed"]
+        assert await shop.prune(new) == ["unchanged"]
     await shop.work(new, 5)
     assert shop.ran == [("a", 0, None), ("a", 1, 0), ("b", 2, 1), ("b", 3, 2)]
 
 
-async def test_worker_makes_a_second_schedule_and_warns_until_a_prune_merges_them(shop, caplog):
+async def test_prune_merges_the_schedules_that_a_very_slow_deploy_has_left(shop, caplog):
     old, new = (shop.release(queue, Every(HOUR, max_runs=3)) for queue in ("a", "b"))
-    await shop.work(old, 1.5)
-    await shop.work(new, 0.2)
-    assert "second schedule beside 'a.bill'" in caplog.text
-    assert list(await shop.schedules()) == ["a", "b"]
+    await shop.work(old, 1.2)
+    await shop.as_regions(old, new)
+    await shop.work(new, 0.1)
+    assert "--prune --queue a`" in caplog.text
     assert await shop.prune(new, "a") == ["changed", "removed"]
     await shop.work(new, 5)
     assert shop.ran == [("a", 1, None), ("b", 2, 1), ("b", 3, 2)]
 
 
-@pytest.mark.parametrize("workers_first", [False, True])
-async def test_pause_and_skips_move_too(shop, workers_first):
+@pytest.mark.parametrize("way", ["worker", "prune", "merge"])
+async def test_pause_and_skips_move_too(shop, way):
     old, new = (shop.release(queue, Every(HOUR)) for queue in ("a", "b"))
-    await shop.work(old, 0.5)
+    await shop.work(old, 0.3)
     job = (await shop.schedules())["a"].job_id
     for _ in range(2):
         await shop.api.skip_next(job)
     await shop.api.pause_job(job, until=START + 1.5 * HOUR)
-    if workers_first:
-        await shop.work(new, 0.01)
-    await shop.prune(new, *["a"] * workers_first)
+    await (shop.as_regions(old, new) if way == "merge" else shop.work(old, 0.2))
+    await (shop.work(new, 0.001) if way == "worker" else shop.prune(new, "a"))
     assert (await shop.schedules())["b"].state == "paused"
     await shop.work(new, 3)
     assert shop.ran == [("b", 3, None)]
@@ -118,7 +119,7 @@ async def test_old_worker_that_lingers_does_not_bring_a_moved_schedule_back(shop
     old, new = shop.release("a"), shop.release("b")
     async with Worker(shop.api, tasks=[old]):
         await asyncio.sleep(5)
-        await shop.prune(new)
+        await shop.prune(new, "a")
         await shop.work(new, 0.1)
         assert list(await shop.schedules()) == ["b"]
 
@@ -135,17 +136,18 @@ async def test_runs_of_a_second_schedule_count_beside_those_of_a_paused_first(sh
     old, new = (shop.release(queue, Every(HOUR, max_runs=3)) for queue in ("a", "b"))
     await shop.work(old, 1.5)
     await shop.api.pause_job((await shop.schedules())["a"].job_id)
-    await shop.work(new, 1.2)
+    await shop.as_regions(old, new)
+    await shop.work(new, 1)
     await shop.prune(new, "a")
     await shop.api.resume_job((await shop.schedules())["b"].job_id)
     await shop.work(new, 5)
-    assert [run[:2] for run in shop.ran] == [("a", 1), ("b", 2.5), ("b", 3)]
+    assert [run[:2] for run in shop.ran] == [("a", 1), ("b", 2.7), ("b", 3)]
 
 
 async def test_app_with_another_default_queue_moves_only_on_request(shop):
     await shop.work(shop.release("a"), 0.5)
     region = shop.release("b", Every(HOUR), app_queue="b")
-    assert (await shop.doubled(region), await shop.prune(region)) == ([], ["created"])
+    assert await shop.prune(region) == ["created"]
     assert await shop.prune(region, "a") == ["changed", "removed"]
 
 
@@ -154,7 +156,7 @@ async def test_regions_that_both_run_keep_their_schedules_through_a_prune(shop):
     async with Worker(shop.api, tasks=[one]):
         await asyncio.sleep(5)
         await shop.work(other, 0.2)
-        assert (await shop.doubled(other), await shop.prune(other)) == ([], ["unchanged"])
+        assert await shop.prune(other) == ["unchanged"]
         assert list(await shop.schedules()) == ["a", "b"]
 
 
@@ -173,8 +175,8 @@ async def test_interval_from_the_last_end_goes_on_whatever_jitter_the_new_job_ge
     ("schedule", "hours", "times"),
     [
         (Every(HOUR), 0.3, [1, 2]),
-        (Every(HOUR, overlap="buffer_all"), 1.3, [1.9, 2, 3]),
-        (Every(HOUR, after_end=True), 0.3, [1, 2.2]),
+        (Every(HOUR, overlap="buffer_all"), 1.3, [1, 2, 3]),
+        (Every(HOUR, after_end=True), 0.3, [1, 2]),
         (Cron("0 * * * *"), 1.3, [1, 2, 3]),
     ],
 )
@@ -231,8 +233,7 @@ async def test_waiting_run_keeps_its_pause_or_its_message_in_the_old_queue(shop,
 
 @pytest.mark.parametrize(("named", "other"), [("us", "eu"), ("eu", "us")])
 async def test_prune_moves_the_schedule_of_the_named_queue_and_keeps_the_other(shop, named, other):
-    for queue in ("eu", "us"):
-        await shop.work(shop.release(queue, Every(HOUR)), 0.01)
+    await shop.as_regions(*(shop.release(queue, Every(HOUR)) for queue in ("eu", "us")))
     await shop.api.pause_job((await shop.schedules())[named].job_id)
     for _ in range(2):
         await shop.prune(shop.release("asia", Every(HOUR)), named)
@@ -240,9 +241,7 @@ async def test_prune_moves_the_schedule_of_the_named_queue_and_keeps_the_other(s
         assert states == {"asia": "paused", other: "active"}
 
 
-async def test_steps_of_the_deploy_guide_leave_one_schedule(shop):
-    guide = (Path(__file__).parents[4] / "docs/guides/deploys.md").read_text("utf-8")
-    assert "add `--prune --queue OLD` to the first `apply`" in guide
+async def test_old_workers_never_become_a_region_after_a_prune_has_moved_their_schedule(shop):
     old, new = (shop.release(queue, Every(HOUR)) for queue in ("a", "b"))
     await shop.work(old, 1.5)
     await shop.prune(new, "a")

@@ -156,6 +156,7 @@ async def test_a_pause_survives_a_deploy_and_an_edit_survives_a_restart(cluster)
 async def test_pruned_schedule_stays_removed_until_the_new_workers_are_gone(cluster, caplog):
     await declare(cluster, release(HOURLY))
     await declare(cluster, release(HOURLY, module="crm.tasks", queue="crm"))
+    caplog.set_level("INFO", "timeball.worker")
     new = await start(cluster, release(None))
     assert "shop.tasks no longer declares it" in caplog.text
     assert await declare(cluster, release(None), prune=True, dry_run=True) == [(NAME, "removed")]
@@ -355,7 +356,7 @@ async def test_a_job_left_in_a_former_queue_is_reported_but_not_pruned(cluster, 
     moved = release(HOURLY, queue="new")[:1]
     await start(cluster, moved)
     await cluster.advance(minutes=3)
-    assert "prune with `--queue old`" in caplog.text
+    assert "--prune --queue old`" in caplog.text
     assert ("old.report", "undeclared") in await declare(cluster, moved, prune=True)
     assert ("old.report", "removed") in await declare(cluster, moved, prune=True, queues=("old",))
 

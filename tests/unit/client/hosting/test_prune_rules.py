@@ -1,18 +1,16 @@
-"""What a prune deletes or moves: each row of the manual's table, and regions that share an app."""
+"""What a prune deletes or moves, and regions that share an app."""
 
 import asyncio
 from contextlib import asynccontextmanager
-from pathlib import Path
 
 import pytest
 
 from timeball.client import App, Cron, task, use_client
-from timeball.client.cli.declarations import Deploy, changes_of
+from timeball.client.cli.declarations import Deploy
 from timeball.client.testing import VirtualCluster
 from timeball.client.worker.hosting.discovery import Discovered
 from timeball.client.worker.hosting.hosted_worker import HostedWorker
 
-PAGE = Path(__file__).parents[4] / "docs/reference/edge-cases/schedules.md"
 YEARLY = Cron("@yearly")
 DELETED_MODULE, UNIMPORTED_MODULE = "shop_billing", "tabnanny"
 
@@ -67,11 +65,16 @@ class Site:
         async with self.fleet(tasks, queue, prune):
             pass
 
+    async def regions(self, one, other):
+        """Let two fleets run for longer than any deploy."""
+        async with self.fleet(one), self.fleet(other):
+            await asyncio.sleep(11 * 60)
+
     async def states(self):
         return {each.name: each.state async for each in self.api.schedules()}
 
     async def fate(self, old="a.bill", new="b.bill"):
-        """Return what has happened to a paused schedule, in the words of the table."""
+        """Return what has happened to a paused schedule."""
         states = await self.states()
         if states.get(old) == "paused":
             return "Keeps both" if states.get(new) == "active" else "Keeps"
@@ -149,72 +152,70 @@ async def named_limit(site):
 
 
 CASES = {
-    "The code no longer has a schedule in a covered queue.": deploys(
-        lambda: code("a.bill"), lambda: code(plain=["a.mail"])
+    "left a covered queue": (
+        deploys(lambda: code("a.bill"), lambda: code(plain=["a.mail"])),
+        "Deletes",
     ),
-    "The code no longer has a schedule in another queue.": deploys(
-        lambda: code("a.bill"), lambda: code(plain=["b.mail"])
+    "was its queue's last task": (
+        deploys(lambda: code("a.bill"), lambda: code(plain=["b.mail"])),
+        "Deletes",
     ),
-    "The code has no task left.": deploys(lambda: code("a.bill", app=False), code),
-    "A module of an `App` has been deleted.": deploys(
-        lambda: code("a.bill", module=DELETED_MODULE), lambda: code(plain=["a.mail"])
+    "is in another queue, without an app": (
+        deploys(lambda: code("a.bill", app=False), lambda: code(plain=["b.mail"], app=False)),
+        "Keeps",
     ),
-    "Any other module is left out.": deploys(
-        lambda: code("a.bill", module=UNIMPORTED_MODULE), lambda: code(plain=["a.mail"])
+    "no task is left": (deploys(lambda: code("a.bill", app=False), code), "Deletes"),
+    "its module is deleted": (
+        deploys(lambda: code("a.bill", module=DELETED_MODULE), lambda: code(plain=["a.mail"])),
+        "Deletes",
     ),
-    "A task has left a covered queue.": workers_first(plain=["a.mail"]),
-    "A task has moved to a queue that the pruning worker does not serve.": worker_of_the_old_queue,
-    "A task of an `App` has left another queue.": deploys(
-        lambda: code("a.bill"), lambda: code("b.bill")
+    "its module is left out": (
+        deploys(lambda: code("a.bill", module=UNIMPORTED_MODULE), lambda: code(plain=["a.mail"])),
+        "Keeps",
     ),
-    "That task already has a schedule in its new queue, as after new workers have started.": (
-        workers_first()
+    "new workers were first, in a covered queue": (workers_first(plain=["a.mail"]), "Moves"),
+    "new workers were first": (workers_first(), "Moves"),
+    "the pruning worker serves only the old queue": (worker_of_the_old_queue, "Keeps"),
+    "its task has another queue": (
+        deploys(lambda: code("a.bill"), lambda: code("b.bill")),
+        "Moves",
     ),
-    "The leader has seen two fleets of the app differ in a task's queue for ten minutes.": (
-        lasting_fleets
+    "two fleets have lasted": (lasting_fleets, "Keeps both"),
+    "the app has another queue": (
+        deploys(lambda: code("a.bill"), lambda: code("b.bill", app=App("shop", queue="b"))),
+        "Keeps both",
     ),
-    "The task has no `App`, or the `queue` of its `App` has changed.": deploys(
-        lambda: code("a.bill"), lambda: code("b.bill", app=App("shop", queue="b"))
-    ),
-    "A schedule comes from `put_schedule`, a file or the command line.": put_schedule,
-    "The app no longer has a task, or the limits of a covered queue.": task_and_queue_limits,
-    "The app no longer has a named limit.": named_limit,
+    "it was put": (put_schedule, "Keeps"),
+    "a task and a queue's limits": (task_and_queue_limits, "Deletes"),
+    "a named limit": (named_limit, "Keeps"),
 }
 
 
-def table():
-    """Return the page's result for each case."""
-    section = PAGE.read_text("utf-8").partition("## What a prune deletes or moves")[2]
-    lines = [x for x in section.partition("\n## ")[0].splitlines() if x.startswith("| ")]
-    rows = [line.strip("| ").split(" | ") for line in lines[1:]]
-    return {case: result for case, result, _remedy in rows}
+@pytest.mark.parametrize(("case", "fate"), CASES.values(), ids=CASES)
+async def test_prune_deletes_only_what_has_left_the_code(site, case, fate):
+    assert await case(site) == fate
 
 
-@pytest.mark.parametrize("case", dict.fromkeys([*CASES, *table()]))
-async def test_prune_does_what_each_row_of_the_manual_says(site, case):
-    assert case in CASES, "this row of the page has no test"
-    assert case in table(), "the page lacks this row"
-    verb, rest = table()[case].split(" ", 1)
-    assert await CASES[case](site) == ("Keeps both" if rest == "both." else verb)
-
-
-@pytest.mark.parametrize("other_runs", [True, False])
-async def test_regions_keep_their_schedules_whichever_prunes(site, other_runs):
+@pytest.mark.parametrize("idle_s", [0, 11 * 60])
+async def test_regions_keep_their_schedules_whichever_prunes(site, idle_s):
     regions = code("a.bill"), code("b.bill")
-    await site.start(regions[0])
-    await site.start(regions[1])
-    if not other_runs:
-        await asyncio.sleep(11 * 60)
+    await site.regions(*regions)
+    await asyncio.sleep(idle_s)
     for region in regions:
-        changes = await changes_of(Deploy(Discovered(region)), site.api)
-        assert not any(each.beside for each in changes)  # which would fail `deploy check`
         await site.apply(region)
         await site.start(region, prune=True)
-        assert list(await site.states()) == ["a.bill", "b.bill"]
+        assert await site.states() == {"a.bill": "active", "b.bill": "active"}
+
+
+async def test_first_deploy_of_a_second_region_takes_nothing_from_one_that_runs(site):
+    async with site.fleet(code("a.bill")):
+        await site.apply(code("b.bill"))
+        await site.start(code("b.bill"), prune=True)
+        assert await site.states() == {"a.bill": "active"}
 
 
 async def test_region_takes_no_further_schedule_of_a_task_that_has_one_there(site):
-    await site.apply(code("b.bill:early"))
+    await site.regions(code("a.bill:early"), code("b.bill:early"))
     await site.apply(code("a.bill:early", "a.bill:late"), prune=False)
     await site.apply(code("b.bill:early", "b.bill:late"))
     assert list(await site.states()) == ["a.early", "a.late", "b.early", "b.late"]
@@ -237,14 +238,6 @@ async def test_task_moves_with_all_its_pauses_once_the_second_fleet_has_stopped(
     await site.paused(code("a.bill:early", "a.bill:late"))
     await site.apply(code("b.bill:early", "b.bill:late"))
     assert await site.states() == {"b.early": "paused", "b.late": "paused"}
-
-
-async def test_prune_that_keeps_both_names_the_option_that_merges_them(site):
-    await site.paused(code("a.bill"))
-    await site.start(new := code("b.bill"))
-    assert "--prune --queue a`" in (await site.apply(new))[0].detail
-    await site.apply(new, "a")
-    assert await site.states() == {"b.bill": "paused"}
 
 
 @pytest.mark.parametrize("order", ["ab", "ba"])

@@ -318,7 +318,8 @@ async def test_key_records_only_what_it_could_declare_or_what_is_in_effect():
     request = periodic.PeriodicTasks(list(release("1", 1).tasks.values())).request
     other_job = replace(request.jobs[0], job=replace(request.jobs[0].job, priority=9))
     await worker.declare_schedules(replace(request, jobs=(other_job,)))
-    await worker.declare_queues(queues.queue_declarations(list(release("1", 9).tasks.values())))
+    web = nodes.client(await nodes.create_key("web", "submit"))
+    await web.declare_queues(queues.queue_declarations(list(release("1", 9).tasks.values())))
     assert not known.order
     await run_workers(worker, release("1", 1))
     assert len(known.of_version("shop@1")) == 4
@@ -370,6 +371,7 @@ async def test_only_the_later_version_is_told_to_remove_what_it_lacks(api, caplo
     def undeclared():
         return [text for text in caplog.messages if "no longer declares" in text]
 
+    caplog.set_level("INFO", "timeball.worker")
     await run_workers(api, with_own("1"), with_own("2"))
     assert len(undeclared()) == 2
     assert all("own-1" in text for text in undeclared())

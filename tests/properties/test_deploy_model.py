@@ -1,0 +1,15 @@
+"""Declared schedules agree with a model through deploys, rollbacks and scaling to zero."""
+
+import pytest
+
+from support.schedule_life.deploy_stories import play
+
+
+@pytest.mark.parametrize("seed", range(4))
+async def test_story_of_each_layout_agrees_with_the_model(seed):
+    await play(seed)
+
+
+@pytest.mark.parametrize("seed", range(4, 500))
+async def test_seeded_story_agrees_with_the_model(seed):
+    await play(seed)

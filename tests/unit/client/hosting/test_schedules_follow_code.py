@@ -1,0 +1,334 @@
+"""A declared schedule stops when it has left the code, and returns with it.
+
+`tests/properties/test_deploy_model.py` has the sequences of deploys. These are single rules.
+"""
+
+import asyncio
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from support.sim.checks.sizes import check_sizes
+from timeball import App, Cron, current_execution, task
+from timeball.client import Conflict, messages, use_client
+from timeball.client.cli.declarations import Deploy, changes_of
+from timeball.client.deploy_check.check import check_jobs
+from timeball.client.testing import VirtualCluster
+from timeball.client.worker.hosting.discovery import Discovered
+from timeball.client.worker.hosting.hosted_worker import HostedWorker
+from timeball.cluster.state.machine import StateMachine
+
+START = datetime(2030, 1, 1, 0, 0, 30, tzinfo=UTC)
+MINUTE = timedelta(minutes=1)
+EACH_MINUTE = Cron("* * * * *")
+UNIMPORTED_MODULE = "tabnanny"
+
+
+class Shop:
+    """`ran` has each run's queue and minute."""
+
+    def __init__(self, cluster):
+        self.cluster = cluster
+        self.api = cluster.client()
+        self.ran = []
+        self.takes_s = 0
+
+    def release(self, queue="a", schedule=EACH_MINUTE, *, app=None, module=None, **options):
+        """Return the task `mail` in queue "a", and unless `queue` is None, the task `bill`."""
+
+        async def bill():
+            run = current_execution()
+            await asyncio.sleep(self.takes_s)
+            self.ran.append((run.queue, run.scheduled_at.minute))
+
+        async def mail(): ...
+
+        bill.__module__ = module or __name__
+        decorator = task if app is False else (app or App("shop")).task
+        tasks = [decorator(name="mail", queue="a")(mail)]
+        if queue is not None:
+            options |= {"schedule": schedule} if schedule else {}
+            tasks.append(decorator(**{"name": "bill", "queue": queue} | options)(bill))
+        return tasks
+
+    @asynccontextmanager
+    async def fleet(self, tasks, queue=None):
+        worker = HostedWorker(self.api).among(tasks)
+        worker.serve_tasks([x for x in tasks if queue in (None, x.queue)])
+        async with worker:
+            await worker.declarer.wait_until_settled()
+            yield
+
+    async def work(self, tasks, minutes, queue=None):
+        async with self.fleet(tasks, queue):
+            await self.cluster.advance(minutes * MINUTE)
+
+    async def states(self):
+        return {
+            x.name: "stopped" if x.job.timetable.stopped else x.state
+            async for x in self.api.schedules()
+        }
+
+    async def job_id(self, name="a.bill"):
+        return (await self.api.job_by_name(name)).job_id
+
+    async def check(self, tasks, **options):
+        """Return the schedules that would stop, and the errors."""
+        program = Discovered(tasks)
+        changes = await changes_of(Deploy(program, **options), self.api)
+        report = await check_jobs(self.api, program, None, changes, options.get("queues", ()))
+        stopping = [x.name for x in changes if x.status == "undeclared" and x.stopped]
+        return stopping, [f"{x.severity}: {x.detail}" for x in report.findings]
+
+    @property
+    def minutes(self):
+        return [minute for _, minute in self.ran]
+
+
+@pytest.fixture
+async def shop():
+    async with VirtualCluster(start=START) as cluster:
+        yield Shop(cluster)
+        check_sizes(state := cluster._node.group.state)
+        (twin := StateMachine()).load(state.dump())
+        assert list(twin.dump()) == list(state.dump())
+
+
+def version(name):
+    return App("shop", version=name)
+
+
+@pytest.mark.parametrize("app", [None, False], ids=["app", "no app"])
+async def test_deleted_schedule_stops_after_the_hold_and_is_listed_with_the_reason(shop, app):
+    await shop.work(shop.release(app=app), 1)
+    await shop.work(shop.release(schedule=None, app=app), 10)
+    assert shop.minutes == [1, 2, 3]
+    [view] = [x async for x in shop.api.schedules()]
+    assert (view.state, view.health.status, view.next_at) == ("paused", "paused", None)
+    assert view.health.cause.endswith(f"{__name__} no longer declares it")
+
+
+@pytest.mark.parametrize("queue", ["a", "b"], ids=["in a used queue", "as its queue's last"])
+async def test_schedule_of_a_deleted_task_stops_and_leaves_no_run(shop, queue):
+    await shop.work(shop.release(queue), 1)
+    await shop.work(shop.release(None), 5)
+    assert await shop.states() == {f"{queue}.bill": "stopped"}
+    assert not [x async for x in shop.api.search_executions(state="unfinished")]
+
+
+async def test_rollback_brings_it_back_with_its_record_and_without_the_missed_times(shop):
+    old = shop.release(schedule=Cron("* * * * *", max_runs=5, catch_up="all"))
+    await shop.work(old, 1)
+    job = await shop.job_id()
+    await shop.work(shop.release(schedule=None), 9)
+    await shop.work(old, 1)
+    assert await shop.job_id() == job
+    await shop.work(old, 5)
+    assert shop.minutes == [1, 2, 3, 11, 12]
+
+
+async def test_pause_outlasts_a_stop_and_a_resume_does_not_end_the_stop(shop):
+    await shop.work(shop.release(), 0)
+    await shop.api.pause_job(job := await shop.job_id())
+    await shop.work(shop.release(None), 3)
+    await shop.work(shop.release(), 3)
+    assert await shop.states() == {"a.bill": "paused"}
+    await shop.work(shop.release(None), 3)
+    await shop.api.resume_job(job)
+    with pytest.raises(Conflict, match="no longer declares it"):
+        await shop.api.resume_job(job)
+    await shop.work(shop.release(schedule=None), 3)
+    assert shop.ran == []
+
+
+async def test_run_in_progress_finishes(shop):
+    shop.takes_s = 600
+    async with shop.fleet(shop.release(schedule=None)):
+        await Deploy(Discovered(shop.release())).send(shop.api)
+        await shop.cluster.advance(5 * MINUTE)
+        assert await shop.states() == {"a.bill": "stopped"}
+        await shop.cluster.advance(10 * MINUTE)
+    assert shop.minutes == [1]
+
+
+async def test_old_worker_that_restarts_does_not_stop_a_new_schedule(shop):
+    async with shop.fleet(shop.release("b")):
+        for _ in range(3):
+            await shop.work(shop.release(None), 3)
+    assert shop.minutes == list(range(1, 10))
+
+
+@pytest.mark.parametrize("runs", ["nothing", "another queue", "another module", "another app"])
+async def test_schedule_whose_workers_have_scaled_to_zero_goes_on(shop, runs):
+    await shop.work(shop.release("b", module=UNIMPORTED_MODULE), 1)
+    if runs == "another queue":
+        await shop.work(shop.release("b", module=UNIMPORTED_MODULE), 10, queue="a")
+    elif runs == "another module":
+        await shop.work(shop.release(None), 10)
+    elif runs == "another app":
+        await shop.work(shop.release(schedule=None, app=App("blog"), module=UNIMPORTED_MODULE), 10)
+    await shop.cluster.advance(10 * MINUTE)
+    assert await shop.states() == {"b.bill": "active"}
+
+
+async def test_worker_of_another_queue_keeps_it_from_an_old_worker_and_brings_it_back(shop):
+    new, old = shop.release("b"), shop.release(None)
+    await shop.work(new, 0)
+    async with shop.fleet(new, "a"):
+        await shop.work(old, 5)
+        assert await shop.states() == {"b.bill": "active"}
+    await shop.work(old, 5)
+    assert await shop.states() == {"b.bill": "stopped"}
+    await shop.work(new, 0, queue="a")
+    assert await shop.states() == {"b.bill": "active"}
+
+
+async def test_app_with_another_default_queue_is_no_evidence(shop):
+    await shop.work(shop.release("eu", app=App("shop", queue="eu")), 0)
+    await shop.work(shop.release(None, app=App("shop", queue="us")), 5)
+    assert await shop.states() == {"eu.bill": "active"}
+
+
+async def test_draining_version_neither_stops_nor_keeps_a_schedule(shop):
+    await shop.work(shop.release(None, app=version("1")), 0)
+    await shop.work(shop.release(app=version("2")), 0)
+    await shop.api.drain_version("shop@1")
+    await shop.work(shop.release(None, app=version("1")), 5)
+    assert await shop.states() == {"a.bill": "active"}
+    async with shop.fleet(shop.release(None, app=version("3"))):
+        await shop.api.drain_version("shop@2")
+        await shop.work(shop.release(app=version("2")), 5)
+    assert await shop.states() == {"a.bill": "stopped"}
+
+
+@pytest.mark.parametrize("command", ["resume", "drain"])
+@pytest.mark.parametrize("queue", [None, "b"], ids=["deleted", "moved"])
+async def test_rollback_of_a_version_needs_no_worker_and_keeps_the_pause(shop, command, queue):
+    await shop.work(shop.release(app=version("1")), 0)
+    await shop.api.pause_job(await shop.job_id())
+    await shop.work(shop.release(queue, app=version("2")), 3)
+    if command == "resume":
+        await shop.api.resume_version("shop@1")
+    else:
+        await shop.api.drain_version("shop@2")
+    assert await shop.states() == {"a.bill": "paused"}
+
+
+@pytest.mark.parametrize("queue", ["a", "b"])
+async def test_prune_deletes_a_stopped_schedule(shop, queue):
+    await shop.work(shop.release(queue), 0)
+    await shop.work(new := shop.release(None), 3)
+    await Deploy(Discovered(new), prune=True).send(shop.api)
+    assert await shop.states() == {}
+
+
+async def test_file_that_takes_over_a_stopped_schedule_runs_it(shop):
+    await shop.work(shop.release(), 0)
+    await shop.work(new := shop.release(schedule=None), 3)
+    job = messages.JobPut(
+        payload={"task": "bill"}, queue="a", schedule=EACH_MINUTE, tags=("managed-by:file",)
+    )
+    request = messages.ScheduleApply((messages.NamedJob("a.bill", job),), take_over=True)
+    await shop.api.apply_schedules(request)
+    await shop.work(new, 3)
+    assert shop.minutes[-3:] == [4, 5, 6]
+
+
+async def test_renamed_task_has_one_schedule_after_a_rollback_and_a_second_deploy(shop):
+    new, old = shop.release("b", name="charge", aliases=["bill"]), shop.release("b")
+    await shop.work(new, 0)
+    await shop.work(old, 3)
+    async with shop.fleet(new), shop.fleet(new, "a"):
+        await shop.cluster.advance(3 * MINUTE)
+    assert await shop.states() == {"b.bill": "active", "b.charge": "stopped"}
+
+
+@pytest.mark.parametrize("app", [None, False], ids=["app", "no app"])
+async def test_moved_task_runs_each_time_once_through_a_deploy_and_its_rollback(shop, app):
+    old, new = shop.release("a", app=app), shop.release("b", app=app)
+    for first, second in ((old, new), (new, old)):
+        before = shop.fleet(first)
+        await before.__aenter__()
+        async with shop.fleet(second):
+            await shop.cluster.advance(2 * MINUTE)
+            await before.__aexit__(None, None, None)
+            await shop.cluster.advance(2 * MINUTE)
+    assert shop.ran == list(zip("aabbbbaa", range(1, 9), strict=True))
+
+
+async def test_two_versions_are_a_deploy_however_long_both_run(shop):
+    async with shop.fleet(shop.release("a", app=version("1"))):
+        await shop.work(shop.release("b", app=version("2")), 20)
+    assert shop.ran == [("a", minute) for minute in range(1, 21)]
+
+
+@pytest.mark.parametrize("name", [None, "1"])
+async def test_second_region_takes_nothing_and_gets_its_own_after_ten_minutes(shop, name):
+    async with shop.fleet(shop.release("eu", app=version(name))):
+        await shop.work(shop.release("us", app=version(name)), 15)
+        await shop.cluster.advance(15 * MINUTE)  # the second has scaled to zero
+    assert [minute for queue, minute in shop.ran if queue == "eu"] == list(range(1, 31))
+    assert [minute for queue, minute in shop.ran if queue == "us"] == list(range(11, 16))
+    assert await shop.states() == {"eu.bill": "active", "us.bill": "active"}
+
+
+@pytest.mark.parametrize("queue", ["a", "b"])
+@pytest.mark.parametrize("idle_minutes", [0, 5])
+async def test_check_passes_after_a_deletion_and_says_what_will_stop(shop, queue, idle_minutes):
+    await shop.work(shop.release(queue), 1)
+    await shop.cluster.advance(idle_minutes * MINUTE)  # a run is due then
+    new = shop.release(None)
+    assert await shop.check(new) == ([f"{queue}.bill"], [])
+    assert await shop.states() == {f"{queue}.bill": "active"}
+    await shop.work(new, 3)
+    assert await shop.check(new) == ([], [])
+
+
+@pytest.mark.parametrize("names", [(None, None), ("1", "2")])
+async def test_check_passes_before_a_rename_is_rolled_back(shop, names):
+    old = shop.release(app=version(names[0]))
+    await shop.work(old, 0)
+    new = shop.release(name="charge", app=version(names[1]))
+    async with shop.fleet(new):
+        await shop.cluster.advance(3 * MINUTE)
+        assert await shop.check(old) == (["a.charge"], [])
+
+
+async def test_check_passes_for_users_schedules_before_a_rename_is_rolled_back(shop):
+    old = shop.release(schedule=None)
+    new = shop.release(schedule=None, name="charge", aliases=["bill"])
+    await shop.work(old, 0)
+    with use_client(shop.api):
+        await old[1].aput_schedule("ann", EACH_MINUTE)
+    await shop.work(new, 1)
+    assert await shop.check(old) == ([], [])
+    await shop.work(old, 5)
+    assert shop.minutes[-2:] == [5, 6]
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+async def test_check_passes_for_a_task_that_moves(shop, is_running):
+    await shop.work(shop.release("b"), 1)
+    async with shop.fleet(shop.release("b" if is_running else None)):
+        assert await shop.check(shop.release("c")) == ([], [])
+
+
+async def test_check_names_the_option_for_a_schedule_that_does_not_move_by_itself(shop):
+    await shop.work(shop.release("b"), 1)
+    new = shop.release("c", app=App("shop", queue="c"))
+    _, [error] = await shop.check(new)
+    assert "`--prune --queue b`" in error
+    assert await shop.check(new, prune=True, queues=("b",)) == ([], [])
+
+
+@pytest.mark.parametrize("stranded", ["job", "triggered run"])
+async def test_check_still_fails_for_a_job_that_is_stranded(shop, stranded):
+    await shop.work(old := shop.release(), 1)
+    if stranded == "job":
+        with use_client(shop.api):
+            await old[1].aenqueue()
+    else:
+        await shop.api.trigger_job(await shop.job_id())
+    _, [error] = await shop.check(shop.release(None))
+    assert error.startswith("error: the new code has no such task")
