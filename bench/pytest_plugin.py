@@ -7,6 +7,7 @@ test uses a fixture. That is also why it is not in `timeball.client`, whose impo
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING, Any
@@ -25,9 +26,7 @@ if TYPE_CHECKING:
 
 _FORBID = "timeball_forbid_real_clusters"
 _REAL = "timeball_real_cluster"
-_FIXTURES = frozenset(
-    {"timeball_cluster", "timeball_immediate", "timeball_recording", "timeball_sync_cluster"}
-)
+_VARIABLE = "TIMEBALL_FORBID_REAL_CLUSTERS"
 # One marker may serve tests with different fixtures, so each drops the others' options.
 _ONLY_INLINE = ("retry", "skip_delays", "raise_errors")
 _ONLY_VIRTUAL = ("patience", "patience_s")
@@ -37,7 +36,7 @@ _LOOP_SCOPES = ("function", "class", "module", "package", "session")
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Register the setting."""
     text = "fail any call that would reach a real Timeball cluster"
-    parser.addini(_FORBID, text, type="bool", default=False)
+    parser.addini(_FORBID, text, type="bool", default=True)
 
 
 class _PlainImports:
@@ -67,12 +66,24 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
 
 
 def _apply_setting(config: pytest.Config) -> None:
-    if config.getini(_FORBID):
-        from timeball.client.transport.guards import forbidding
+    """Forbid real clusters through the variable, which needs no import and reaches subprocesses."""
+    if not config.getini(_FORBID):
+        return
+    before = os.environ.get(_VARIABLE)
+    # With `--basetemp`, a test's directory need not be in the system's temporary one.
+    base = config.known_args_namespace.basetemp
+    _set_variable(os.path.abspath(base) if base else "1")
+    config.add_cleanup(lambda: _set_variable(before))
 
-        stack = contextlib.ExitStack()
-        stack.enter_context(forbidding())
-        config.add_cleanup(stack.close)
+
+def _set_variable(value: str | None) -> None:
+    if value is None:
+        os.environ.pop(_VARIABLE, None)
+    else:
+        os.environ[_VARIABLE] = value
+    guards = sys.modules.get("timeball.client.transport.guards")
+    if guards is not None:  # or else its import reads the variable
+        guards.follow_variable()
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -86,20 +97,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
             urls = marker.args[0] if marker.args else marker.kwargs.get("urls")
             # This hook spans the set-up and the teardown too, so the test's fixtures are covered.
             stack.enter_context(allowing(None if urls is None else parse_urls(urls)))
-        # The marker only configures a fixture. Without one, the test's jobs would go to a real
-        # cluster.
-        if _forgot_its_fixture(item):
-            from timeball.client.transport.guards import forbidding
-
-            stack.enter_context(forbidding())
         yield
-
-
-def _forgot_its_fixture(item: pytest.Item) -> bool:
-    """Whether a test has a marker of its own for a test cluster, but asks for none."""
-    # A marker on a module or class may also cover tests that need no cluster.
-    is_marked = any(marker.name == "timeball" for marker in item.own_markers)
-    return is_marked and _FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -137,6 +137,12 @@ def real_start(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def with_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Configure an object store, for which a test cluster uses a temporary one."""
+    monkeypatch.setenv("TIMEBALL_STORE", str(tmp_path / "store"))
+
+
+@pytest.fixture
 def real_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Start nodes with the timeouts that users get. Any request may then meet an election."""
     paths = os.environ["PYTHONPATH"].split(os.pathsep)

@@ -16,7 +16,6 @@ from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.messages import NewJob, NewWorkflow, ScheduleChange
 from timeball.client.messages.validation import explain
 from timeball.client.outbox.table import NewRow
-from timeball.client.outbox.waiting import is_test_cluster
 from timeball.client.store.objects import HOW_TO_SET, configured_store
 from timeball.client.store.references import fields_of, movable_bytes
 from timeball.client.transport.encoding import encode
@@ -91,8 +90,7 @@ def check_size(payload: Any, field: str) -> None:
 
 
 def _has_store() -> bool:
-    # A test cluster brings its own default store.
-    return configured_store() is not None or is_test_cluster()
+    return configured_store() is not None
 
 
 def _check(job: NewJob, prefix: str) -> None:

@@ -56,13 +56,27 @@ def is_test_cluster() -> bool:
 def relay_once(link: Link, client: SyncClient | None = None) -> None:
     """Send the rows that are pending, and release them."""
     sender = Sender(OutboxTable(link), client or current_sync_client())
-    guards.note_outbox(is_relayed=True)
     with guards.holding_jobs():  # an inline task may fail, or write rows of its own
         # It needs no `refresh`: if the first send is stale, its response has the index for the
         # next.
         while sender.send():
             sender.release()
         sender.release()
+
+
+def relay_rows(database: Database, keys: Sequence[str]) -> bool:
+    """Like `relay_once`, for the rows with these keys. Return whether any has left `pending`."""
+    with closing(held_rows.connect(database)) as link:
+        table = OutboxTable(link)
+        before = {row.key for row in table.pending_among(keys)}
+        if not before:
+            return False
+        sender = Sender(table, current_sync_client())
+        with guards.holding_jobs():
+            sender.refresh()
+            sender.send(lambda _: table.pending_among(keys))
+            sender.release()
+        return len(table.pending_among(list(before))) < len(before)
 
 
 def wait_for_row(

@@ -41,6 +41,7 @@ from timeball.client.outbox.waiting import (
     uses_network,
     wait_for_row,
 )
+from timeball.client.transport import guards
 from timeball.client.transport.flow import Send, Steps
 from timeball.client.transport.scopes import current_loop
 
@@ -153,8 +154,9 @@ class Writer(Forwarder):
         if self._current is not None and not uses_network(self._current):
             # The engine of a test may be another one than that of the app's outbox.
             named = [each for each in self._databases if each.name == database.name]
-            await connection.note_test_rows(named or self._databases, keys)
-            await connection.relay_at_commit(relay_once)
+            await connection.note_test_rows([*(named or self._databases), database], keys)
+            if not await connection.relay_at_commit(relay_once):
+                guards.note_rows(database, keys)
         else:
             relay = await _active_relay(connection, dialect, outbox)
             if dialect == "postgresql" and self._current is not None:

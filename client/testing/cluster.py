@@ -23,6 +23,7 @@ from timeball.client.messages import MAX_INSTANT_MS
 from timeball.client.messages.durations import either
 from timeball.client.middleware import CreateMiddleware
 from timeball.client.runtime import django_project
+from timeball.client.store.objects import configured_store
 from timeball.client.tasks import Task
 from timeball.client.testing.catalog import Tasks, listed_tasks, tasks_for_worker
 from timeball.client.testing.dormancy import Dormancy
@@ -82,7 +83,7 @@ class VirtualCluster:
         seed: Seeds all randomness, so that runs are reproducible.
         patience: How long, in real time, virtual time stays frozen for a handler in a thread or
             process, or for an `elsewhere` block. Default: 5 s. `patience_s` takes it in seconds.
-        temporary_store: Keep large values in a temporary directory, whatever store is configured.
+        temporary_store: Use a temporary directory in place of the store that is configured.
         check_replays: Replay each durable task once more when it returns, and fail the test with
             `ReplayDiffers` if the replay makes other calls or passes other values.
         on_startup: Hooks to call when the cluster opens, such as a lifespan; see `run_worker`.
@@ -93,7 +94,7 @@ class VirtualCluster:
         InvalidRequest: `start` is not a valid timestamp.
     """
 
-    _IN_ORDER = False
+    _GATHERS_BATCHES = True
     _STARTS_NOW = False
 
     def __init__(
@@ -123,7 +124,7 @@ class VirtualCluster:
         self._tasks = listed_tasks(tasks)
         self._lifespan = Lifespan(on_startup, on_shutdown)
         self._queues = queues
-        self._has_store = temporary_store
+        self._replaces_store = temporary_store
         self._replay_checks = ReplayChecks(check_replays)
         self._transaction_keys = TransactionKeys()
         self._flask_rows = FlaskRows()
@@ -152,8 +153,7 @@ class VirtualCluster:
                 changed=self._on_change,
                 queues=self._queues,
                 seed=seed,
-                in_order=self._IN_ORDER,
-                has_store=self._has_store,
+                gathers_batches=self._GATHERS_BATCHES,
             )
             self._dormancy = Dormancy(node, time)
             self._network = VirtualNetwork(self._handle, self._dormancy)
@@ -164,7 +164,7 @@ class VirtualCluster:
             loop = asyncio.get_running_loop()
             run = partial(wait_for_other_loop, loop, self._max_freeze_s)
             arun = partial(in_other_loop, loop)
-            redirect = Redirect(
+            self._redirect = redirect = Redirect(
                 blocking_transport(self.way, run),
                 DirectTransport(self.way, arun),
                 self._environment,
@@ -186,6 +186,10 @@ class VirtualCluster:
 
     async def _handle(self, request: Request) -> Response:
         await self._follow_frozen_time()
+        # An app without a store has none here either, so that a value which is too large for
+        # production fails the test. It may be imported after the cluster has started.
+        if request.path == "/v1/store" and self._replaces_store and configured_store():
+            self._parts()[1].add_store()
         is_test = not is_in_worker()
         if is_test and request.method != "GET":
             # What the test writes now depends on the moved time, so a later advance must add to it.
@@ -383,8 +387,18 @@ class VirtualCluster:
         await self._pass_until(to_ms)
 
     async def _pass_until(self, to_ms: int) -> None:
+        await self._relay()
         with self._advancing(to_ms):
             await self._parts()[0].pass_until(to_ms)
+            while await self._relay():
+                await self._parts()[0].rest()
+
+    async def _relay(self) -> bool:
+        """Let the jobs in the test's outboxes arrive, and return whether there were any."""
+        if not self._redirect.rows or self.way.is_cut:
+            return False
+        with self.elsewhere():
+            return await asyncio.to_thread(self._redirect.relay)
 
     @contextmanager
     def _advancing(self, until_ms: int) -> Iterator[None]:
@@ -400,7 +414,7 @@ class VirtualCluster:
         Retries that are scheduled for later are not awaited. Raises `NotIdle` if executions are
         still due after `within`, for example because no worker serves their queue.
         """
-        return await self._run(self._parts()[1].due, within)
+        return await self._run_and_relay(self._parts()[1].due, within)
 
     async def run_until_idle(self, *, within: timedelta = DAY) -> timedelta:
         """Run all executions, delayed jobs and retries, and return how much virtual time passed.
@@ -408,7 +422,16 @@ class VirtualCluster:
         Future occurrences of recurring jobs are not awaited. Raises `NotIdle` if anything else is
         unfinished after `within`.
         """
-        return await self._run(self._parts()[1].open, within)
+        return await self._run_and_relay(self._parts()[1].open, within)
+
+    async def _run_and_relay(
+        self, left: Callable[[], list[Execution]], within: timedelta
+    ) -> timedelta:
+        await self._relay()
+        passed = await self._run(left, within)
+        while await self._relay():
+            passed += await self._run(left, within - passed)
+        return passed
 
     async def _run(self, left: Callable[[], list[Execution]], within: timedelta) -> timedelta:
         check_within(within)

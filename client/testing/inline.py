@@ -28,7 +28,7 @@ from timeball.client.testing.cluster import (
     total_duration,
 )
 from timeball.client.testing.enqueued import Enqueued
-from timeball.client.testing.inline_node import WORKER, InlineNode, JobKey, OrderedCluster
+from timeball.client.testing.inline_node import WORKER, InlineCluster, InlineNode, JobKey
 from timeball.client.testing.inline_worker import InlineTransport, InlineWorker, Rules
 from timeball.client.testing.lifespan import Lifespan
 from timeball.client.testing.redirect import Redirect
@@ -109,7 +109,7 @@ class RecordingCluster:
             raise RuntimeError("this cluster was already started; create a new one")
         # An error that the module with the `with` block catches has reached the test.
         self._opener = sys._getframe(1).f_globals
-        cluster = OrderedCluster(start=self._start, queues=self._queues, seed=self._seed)
+        cluster = InlineCluster(start=self._start, queues=self._queues, seed=self._seed)
         with ExitStack() as stack:
             node = InlineNode(cluster, self._catalog, self._start is None, self._skip_delays)
             stack.callback(node.stop)
@@ -185,18 +185,27 @@ class RecordingCluster:
         Args:
             task: Only the jobs of this task, Django task or task name.
         """
+        self._relay()
         if isinstance(task, str):
             self._refuse_short_name(task)
-        elif task is not None:
-            # No declared schedule runs here,
-            # so a check for no jobs would pass for the wrong reason.
-            self._warn_of_declared([as_task(task)])
         name = None if task is None else _name_of(task)
+        recorded = self._parts()[0].recorded.copy()
+        jobs = {key: each for key, each in recorded.items() if name in (None, each.job.task)}
+        if not (jobs or task is None or isinstance(task, str)):
+            # A check for no jobs would pass for the wrong reason.
+            problem = self._missed_schedule([as_task(task)])
+            if problem is not None:
+                raise AssertionError(problem)
         return [
             calls.decode(each, self._catalog.find(each.job.queue, each.job.task))
-            for key, each in list(self._parts()[0].recorded.items())
-            if key not in self._cleared and name in (None, each.job.task)
+            for key, each in jobs.items()
+            if key not in self._cleared
         ]
+
+    def _relay(self) -> None:
+        """Let the jobs in the test's outboxes arrive. One that runs at once may write more."""
+        while self._redirect.relay():
+            pass
 
     def assert_enqueued(self, task: Any, /, *args: Any, **kwargs: Any) -> Enqueued:
         """Check that exactly one job of a task has these arguments, and return it.
@@ -213,14 +222,10 @@ class RecordingCluster:
             self._expect(0, task, args, kwargs)
         elif jobs := self.enqueued():
             raise AssertionError(f"expected no jobs. {calls.format_jobs(jobs, '', {})}")
-        if self._redirect.has_unrelayed_rows:
-            warn_of_mistake(
-                "this check cannot see the jobs that the test wrote to an outbox: call "
-                "outbox.relay() after the transaction has ended, and then check"
-            )
 
     def clear(self) -> None:
         """Leave the jobs so far out of `enqueued` and the assertions. They can still run."""
+        self._relay()
         self._cleared = set(self._parts()[0].recorded)
 
     def _refuse_short_name(self, name: str) -> None:
@@ -257,11 +262,11 @@ class RecordingCluster:
 
     def run_due(self) -> None:
         """Run the jobs that are due, and those that they enqueue. The clock does not move."""
-        run_sync(self._parts()[1].run_due(blocking=True))
+        run_sync(self._run_due(blocking=True))
 
     async def arun_due(self) -> None:
         """Like `run_due`. Async tasks run in the caller's event loop."""
-        await self._parts()[1].run_due(blocking=False)
+        await self._run_due(blocking=False)
 
     def advance(self, by: timedelta | None = None, **length: float) -> None:
         """Move the clock, and run each job at its due time: ``advance(hours=1)``."""
@@ -283,34 +288,44 @@ class RecordingCluster:
         """Like `run_until_idle`. Async tasks run in the caller's event loop."""
         await self._run_until_idle(within, blocking=False)
 
+    async def _run_due(self, blocking: bool) -> None:
+        worker = self._parts()[1]
+        await worker.run_due(blocking)
+        while self._redirect.relay():
+            await worker.run_due(blocking)
+
     async def _advance(self, by: timedelta, blocking: bool) -> None:
         node, worker = self._parts()
-        await worker.run_until(node.step(node.end_of_advance(by)), blocking)
+        to_ms = node.step(node.end_of_advance(by))
+        await self._run_due(blocking)
+        await worker.run_until(to_ms, blocking)
+        await self._run_due(blocking)
         if not node.step(node.has_had_jobs()):  # so the time has passed for nothing else
-            self._warn_of_declared(self._catalog.listed_or_imported())
+            problem = self._missed_schedule(self._catalog.listed_or_imported())
+            if problem is not None:
+                warn_of_mistake(problem)
 
-    def _warn_of_declared(self, tasks: Iterable[Task[..., Any]]) -> None:
-        """Warn if workers would have run a schedule that one of these tasks declares."""
+    def _missed_schedule(self, tasks: Iterable[Task[..., Any]]) -> str | None:
+        """Explain it if workers would have run a schedule that one of these tasks declares."""
         node = self._parts()[0]
         if node.cluster.now_ms <= node.started_ms:
-            return
+            return None
         for task in tasks:
             for options in (task.declared_options, *(x.options for x in task.declared_schedules)):
-                if isinstance(schedule := options.get("schedule"), Timetable) and node.step(
-                    node.has_come_due(schedule)
-                ):
-                    warn_of_mistake(
+                schedule = options.get("schedule")
+                if isinstance(schedule, Timetable) and node.step(node.has_come_due(schedule)):
+                    return (
                         f"the schedule of task {task.name!r} has come due, but only a worker "
                         "declares it, and this test cluster has none: use timeball_sync_cluster, "
                         "or a virtual cluster, with the task's app"
                     )
-                    return
+        return None
 
     async def _run_until_idle(self, within: timedelta, blocking: bool) -> None:
         check_within(within)
         node, worker = self._parts()
         by_ms = node.cluster.now_ms + within // _MS
-        await worker.run_due(blocking)
+        await self._run_due(blocking)
         while left := node.step(node.unfinished()):
             now_ms = node.cluster.now_ms
             if now_ms >= by_ms:
@@ -319,6 +334,7 @@ class RecordingCluster:
             if first_ms <= now_ms:  # perhaps a rate limit holds it back: wait ever longer
                 first_ms = now_ms + max(now_ms - first_ms, 100)
             await worker.run_until(min(first_ms, by_ms), blocking)
+            await self._run_due(blocking)
 
     def _parts(self) -> tuple[InlineNode, InlineWorker]:
         if self._started is None:

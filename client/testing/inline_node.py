@@ -66,10 +66,10 @@ class InlineJob(NamedTuple):
     delay_ms: int
 
 
-class OrderedCluster(VirtualCluster):
-    """Keys take no turns: jobs that no limit has held back run in the order of their enqueues."""
+class InlineCluster(VirtualCluster):
+    """It starts at the real time, and a batch is whatever is due, because no time passes."""
 
-    _IN_ORDER = True
+    _GATHERS_BATCHES = False
     _STARTS_NOW = True
 
 

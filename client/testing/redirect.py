@@ -13,6 +13,8 @@ from timeball.client.api.client import Client
 from timeball.client.api.connection import parse_urls
 from timeball.client.api.current import configured_middleware, use_client
 from timeball.client.api.sync_client import SyncClient
+from timeball.client.outbox.adapters.base import Database
+from timeball.client.outbox.waiting import relay_rows
 from timeball.client.testing.asyncpg_pools import separating_loops
 from timeball.client.transport import guards
 from timeball.client.transport.call_state import SeenIndex
@@ -29,8 +31,8 @@ _for_good = ExitStack()
 def forbid_real_clusters() -> None:
     """Make every call to a real cluster raise `RealClusterForbidden`, from now on.
 
-    Call it once, such as in the settings for tests. It also covers processes that this one starts.
-    Test clusters and `allow_real_cluster` still work.
+    pytest and Django's `manage.py test` do that by default. It also covers processes that this one
+    starts. Test clusters, temporary directories and `allow_real_cluster` still work.
     """
     # The stack keeps the context manager alive. Collecting it would end the guard.
     _for_good.enter_context(guards.forbidding())
@@ -74,6 +76,8 @@ class Redirect(Guard):
         self._spares_named = spares_named
         self._pid = os.getpid()
         self._postponed: list[Callable[[], object]] | None = None
+        self.rows: dict[str, tuple[Database, list[str]]] = {}
+        """The keys of the outbox rows that the test has written, by the name of their database."""
         # These clients replace the configured one, whose middleware the test must still run.
         middleware = configured_middleware()
         clock = environment.wall_clock_ms
@@ -116,9 +120,20 @@ class Redirect(Guard):
         else:
             self._postponed.append(action)
 
+    def note_rows(self, database: Database, keys: Sequence[str]) -> None:
+        self.rows.setdefault(database.name, (database, []))[1].extend(keys)
+
+    def relay(self) -> bool:
+        """Send those of `rows` that have committed, as a worker would. Return whether any were.
+
+        Other rows stay, because the database may be one that a developer also uses.
+        """
+        moved = [relay_rows(database, keys) for database, keys in list(self.rows.values())]
+        return any(moved)
+
     def route(self, own: Route, named_by_test: bool) -> Route | None:
         if named_by_test and self._spares_named:
             return None
         if os.getpid() != self._pid:  # a job in this copy of the cluster would be lost
-            return super().route(own, named_by_test)
+            return guards.refused(own)
         return self._blocking if isinstance(own.transport, SyncTransport) else self._awaited

@@ -22,7 +22,7 @@ from timeball.client.definitions.times import Duration
 from timeball.client.handlers.context import CURRENT
 from timeball.client.runtime.running import calling_execution
 from timeball.client.testing.catalog import Tasks, listed_tasks, tasks_for_worker
-from timeball.client.testing.cluster import DAY, Instant, VirtualCluster
+from timeball.client.testing.cluster import DAY, Instant, VirtualCluster, total_duration
 from timeball.client.testing.loops import SteppedLoop, responds
 from timeball.client.testing.redirect import Redirect
 from timeball.client.testing.transport import DirectTransport, blocking_transport
@@ -180,28 +180,41 @@ class SyncVirtualCluster:
         milliseconds: float = 0,
     ) -> None:
         """Advance time by the sum of the arguments, running everything that becomes due."""
-        self._run(
-            self._cluster.advance(
-                by,
-                days=days,
-                hours=hours,
-                minutes=minutes,
-                seconds=seconds,
-                milliseconds=milliseconds,
-            )
+        length = total_duration(
+            by, days=days, hours=hours, minutes=minutes, seconds=seconds, milliseconds=milliseconds
         )
+        self._pass_time(partial(self._cluster.advance, length))
 
     def advance_to(self, instant: Instant) -> None:
         """Like `advance`, up to a timestamp. Raises ValueError if it is in the past."""
-        self._run(self._cluster.advance_to(instant))
+        self._pass_time(partial(self._cluster.advance_to, instant))
 
     def run_due(self, *, within: timedelta = DAY) -> timedelta:
         """Run all executions that are due; see `VirtualCluster.run_due`."""
-        return self._run(self._cluster.run_due(within=within))
+        return self._run_and_relay(self._cluster.run_due, within)
 
     def run_until_idle(self, *, within: timedelta = DAY) -> timedelta:
         """Run all executions, including retries; see `VirtualCluster.run_until_idle`."""
-        return self._run(self._cluster.run_until_idle(within=within))
+        return self._run_and_relay(self._cluster.run_until_idle, within)
+
+    def _pass_time(self, advance: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        self._relay()
+        self._run(advance())
+        while self._relay():
+            self._run(self._cluster.advance())
+
+    def _run_and_relay(
+        self, run: Callable[..., Coroutine[Any, Any, timedelta]], within: timedelta
+    ) -> timedelta:
+        self._relay()
+        passed = self._run(run(within=within))
+        while self._relay():
+            passed += self._run(run(within=within - passed))
+        return passed
+
+    def _relay(self) -> bool:
+        """Like the inner cluster's, in the test's thread, which a database in memory may need."""
+        return not self._cluster.way.is_cut and self._redirect.relay()
 
     def _may_wait(self, test_thread: int) -> bool:
         """A task waits for the test's next call. A thread of unknown origin has a time limit."""

@@ -56,6 +56,11 @@ class VirtualNetwork:
         for limit in self._in_flight:
             limit.reschedule(now_s)
 
+    @property
+    def is_cut(self) -> bool:
+        """Whether it blocks requests."""
+        return self._cut
+
     def mend(self) -> None:
         """Let requests through again."""
         self._cut = False

@@ -78,9 +78,7 @@ class _ChangeObserver(StateObserver):
 class EmbeddedNode(Node):
     """A node that leads from its start on. `changed` is called after each entry.
 
-    With `in_order`, jobs of one queue, priority and due time are delivered as they were created,
-    and no batch waits for more.
-    With `has_store`, it names a temporary directory as its clients' object store.
+    Without `gathers_batches`, no batch waits for more jobs.
     """
 
     def __init__(
@@ -89,14 +87,11 @@ class EmbeddedNode(Node):
         changed: Callable[[], None],
         queues: Sequence[str] | None,
         seed: int,
-        in_order: bool = False,
-        has_store: bool = False,
+        gathers_batches: bool = True,
     ) -> None:
         self._directory = Path(tempfile.mkdtemp(prefix="timeball-test-"))
         # This also removes the directory if a test never stops the node.
         self._remove = weakref.finalize(self, shutil.rmtree, self._directory, ignore_errors=True)
-        if has_store:
-            (self._directory / DEVELOPMENT_STORE).mkdir()
         settings = Settings(
             path=self._directory / NAME,
             name=NAME,
@@ -116,8 +111,7 @@ class EmbeddedNode(Node):
             archive=Location(InlineLink()),
             dispatch=replace(
                 DISPATCH,
-                keys_take_turns=not in_order,
-                max_batch_wait_ms=0 if in_order else DISPATCH.max_batch_wait_ms,
+                max_batch_wait_ms=DISPATCH.max_batch_wait_ms if gathers_batches else 0,
                 lookahead_ms=0,
                 lookahead_span_ms=0,
                 lookahead_span_max_ms=0,
@@ -137,6 +131,10 @@ class EmbeddedNode(Node):
     async def start(self) -> None:
         """Become the leader, without opening any port or file."""
         await self.group.start()
+
+    def add_store(self) -> None:
+        """From now on, name a temporary directory as the clients' object store."""
+        (self._directory / DEVELOPMENT_STORE).mkdir(exist_ok=True)
 
     async def stop(self) -> None:
         """Step down, which rejects the waiting claims."""

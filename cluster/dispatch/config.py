@@ -20,8 +20,6 @@ class DispatchSettings(msgspec.Struct, frozen=True, kw_only=True):
     """
     max_sleep_ms: int = 1_000
     """The longest sleep between ticks, so that a step of the wall clock is noticed."""
-    keys_take_turns: bool = True
-    """False for tasks that a test runs inline: jobs then start in order, whatever their keys."""
     max_batch_wait_ms: int = MAX_DURATION_MS
     """0 for tasks that a test runs inline: a batch is then whatever is due."""
     max_waiting_claims: int = 10_000

@@ -108,7 +108,7 @@ class Scheduler(SchedulerHooks):
         self._wake_at_ms = 0
         self._closed = False
         self.workers = WorkerRegistry(context.timers.monotonic_ms)
-        self.ready = ReadyWork(RoomBlocked(context.state), context.settings.keys_take_turns)
+        self.ready = ReadyWork(RoomBlocked(context.state))
         self.last_resort = LastResort(context, self.ready.without_room)
         self.leases = LeaseTracker(context)
         self.limits = QueueLimits(

@@ -12,6 +12,7 @@ files as they are at that point of the page, and shows what a script prints:
 
 import importlib
 import io
+import os
 import re
 import runpy
 import sys
@@ -19,6 +20,7 @@ import textwrap
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 BLOCK = re.compile(r"^( *)```(python|console)\n(.*?)^\1```$", re.DOTALL | re.MULTILINE)
 LABEL = re.compile(r"# ([\w/]+\.py)( \(continued\))?\n")
@@ -73,7 +75,10 @@ def run_script(name: str, apps: list, shown: str) -> None:
     from timeball.testing import SyncVirtualCluster
 
     output = io.StringIO()  # what tasks print is in the worker's terminal
-    with SyncVirtualCluster(tasks=apps, patience_s=60, check_replays=True):
+    with (
+        mock.patch.dict(os.environ, TIMEBALL_STORE="dev-store"),  # as `timeball dev` has one
+        SyncVirtualCluster(tasks=apps, patience_s=60, check_replays=True),
+    ):
         runpy.run_path(name, {"print": partial(print, file=output)}, "__main__")
     pattern = ".*".join(map(re.escape, shown.split("…")))
     assert re.fullmatch(pattern, output.getvalue(), re.DOTALL), f"{name}:\n{output.getvalue()}"

@@ -7,8 +7,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from timeball.client.transport import guards
-
 _ACTIVE = 1
 _IN_TRANSACTION = 2
 """Values of libpq's `PQtransactionStatus`."""
@@ -129,6 +127,6 @@ class Borrowed:
     async def note_test_rows(self, databases: Sequence[Database], keys: Sequence[str]) -> None:
         """In a test, call this after an insert that is meant for one of `databases`."""
 
-    async def relay_at_commit(self, relay: Callable[[Link], object]) -> None:  # noqa: ARG002
-        """In a test, which has no worker: call `relay` after the commit, if there is a hook."""
-        guards.note_outbox(is_relayed=False)
+    async def relay_at_commit(self, relay: Callable[[Link], object]) -> bool:  # noqa: ARG002
+        """In a test, which has no worker: call `relay` after the commit. False if it cannot."""
+        return False

@@ -100,12 +100,13 @@ class _Connection(Borrowed):
     async def driver(self) -> Any:
         return await self._run(lambda: connections[self._alias].connection)
 
-    async def relay_at_commit(self, relay: Callable[[Link], object]) -> None:
+    async def relay_at_commit(self, relay: Callable[[Link], object]) -> bool:
         def send() -> None:
             # A commit must not raise inside a test's `unreachable()`, just as in a real outage.
             guards.when_reachable(lambda: relay(shared(self._alias)))
 
         await self._run(partial(_after_commit, self._alias, send))
+        return True
 
     async def _run(self, function: Callable[[], Any]) -> Any:
         return await sync_to_async(function)() if self.is_async else function()

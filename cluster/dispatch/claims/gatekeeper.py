@@ -158,8 +158,6 @@ class Gatekeeper:
         if batch is not None and size > 1:
             key = key if by_key else ""
             partition = batch.key  # a lane for each partition key would make the batches small
-        if not self._ready.keys_take_turns:
-            partition = ""
         places = uses if by_cost else tuple([(use.limit, use.key) for use in uses])
         resumes = is_resumption(execution)
         # A resumption that pays no cost only continues work that has begun, so it goes first.
@@ -230,8 +228,7 @@ class Gatekeeper:
         lane.is_offered = False
         queue.withdraw(lane)
         queue.claimed.add(lane.needs)
-        if self._ready.keys_take_turns:  # in an inline cluster, a reservation always holds
-            self._settle_turn(lane, entry, now_ms)
+        self._settle_turn(lane, entry, now_ms)
         return self._passes(lane, None, now_ms) and self.bind(entry, now_ms)
 
     def _settle_turn(self, lane: Lane, head: LaneEntry, now_ms: int) -> None:

@@ -55,9 +55,8 @@ class ReadyWork:
     `FairQueue` removes it from all three, so no second claim can get it.
     """
 
-    def __init__(self, without_room: RoomBlocked, keys_take_turns: bool) -> None:
+    def __init__(self, without_room: RoomBlocked) -> None:
         self.without_room = without_room
-        self.keys_take_turns = keys_take_turns
         self.clock = TurnClock()
         self._queues: dict[str, FairQueue[Execution]] = {}
         self._resumptions: dict[str, FairQueue[Execution]] = {}
@@ -172,10 +171,6 @@ class ReadyWork:
         is_keyless: bool,
         turn: TurnPosition,
     ) -> None:
-        if not self.keys_take_turns:  # tasks that a test runs inline start strictly in order
-            key = ""
-            is_keyless = True
-            turn = NO_TURN
         job = execution.job
         name = job.queue
         if job.recurrence is None:

@@ -106,6 +106,7 @@ async def test_restart_drops_the_values_of_older_large_replies(monkeypatch):
         assert [view.status for view in views] == ["expired"] * 2 + ["replied"] * 4
 
 
+@pytest.mark.usefixtures("with_store")
 async def test_values_beyond_the_limit_of_the_cluster_go_through_the_store():
     async def body(run):
         request = await run.receive_request("echo", str)

@@ -288,6 +288,7 @@ def test_value_that_cannot_be_stored_is_rolled_back(connect, size, fitting):
     assert "rolled back" in str(raised.value)
 
 
+@pytest.mark.usefixtures("with_store")
 async def test_large_value_commits_if_there_is_an_object_store(connect):
     async def body(run):
         return len(await run.transaction("book", connect, book_with_receipt, 17_000_000))

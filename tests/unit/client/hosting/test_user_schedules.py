@@ -101,6 +101,7 @@ def test_sensitive_arguments_are_masked_only_in_a_list(cluster):
     assert remind.list_schedules()[0].args == {"user": "ann", "token": "***"}
 
 
+@pytest.mark.usefixtures("with_store")
 def test_large_argument_is_loaded_from_the_store(cluster):
     remind = define()
     remind.put_schedule("ann", NINE, user := "a" * 100_000)

@@ -54,4 +54,5 @@ def shop(tmp_path):
         closing(connect()) as connection,
         closing(outbox.database.connect()) as link,
     ):
+        cluster._redirect.relay = lambda: False  # these tests decide when rows are relayed
         yield Shop(cluster, connection, outbox, link)

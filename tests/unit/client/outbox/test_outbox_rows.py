@@ -31,7 +31,6 @@ from timeball.client import (
     Retry,
     RowRefused,
     SyncClient,
-    UsageWarning,
     Worker,
     Workflow,
     use_client,
@@ -322,22 +321,6 @@ def test_immediate_cluster_runs_a_relayed_job_inline(tmp_path):
 
 
 @pytest.mark.filterwarnings("error::timeball.client.UsageWarning")
-def test_a_check_for_no_job_warns_until_the_outbox_has_been_relayed(tmp_path):
-    outbox = Outbox(tmp_path / "db")
-    outbox.create_tables()
-
-    @App("shop", outbox=outbox).task
-    def note(number: int) -> None: ...
-
-    with ImmediateCluster() as cluster, closing(sqlite3.connect(tmp_path / "db")) as connection:
-        note.using(connection).enqueue(7)
-        connection.commit()
-        with pytest.raises(UsageWarning, match=r"call outbox\.relay\(\)"):
-            cluster.assert_not_enqueued(note)
-        outbox.relay()
-        cluster.assert_not_enqueued(note, 8)
-
-
 def test_a_workflow_finds_its_row_in_the_outbox_of_its_tasks_app(shop):
     workflow = copy.deepcopy(Workflow(shop.send.step(shop.send.step(7).output)))
     with shop.connection:

@@ -68,6 +68,7 @@ async def approve(size: int) -> int:
     return len(document)
 
 
+@pytest.mark.usefixtures("with_store")
 async def test_a_timer_keeps_no_checkpoint_of_a_run_that_has_ended(request):
     async with VirtualCluster(tasks=[approve]) as cluster:
         copies = request.getfixturevalue("copies")
@@ -80,6 +81,7 @@ async def test_a_timer_keeps_no_checkpoint_of_a_run_that_has_ended(request):
 
 
 @pytest.mark.parametrize("size", [1, SIZE])
+@pytest.mark.usefixtures("with_store")
 async def test_a_context_keeps_no_message_or_restart_value(request, size):
     runs = []
 
@@ -102,6 +104,7 @@ async def test_a_context_keeps_no_message_or_restart_value(request, size):
             runs[2].restart_value(str, "")
 
 
+@pytest.mark.usefixtures("with_store")
 async def test_values_are_freed_after_a_hook_that_outlasts_the_report(request):
     runs, resume = [], asyncio.Event()
 

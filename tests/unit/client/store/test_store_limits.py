@@ -245,7 +245,9 @@ async def test_bytes_arrive_equal_whether_or_not_they_travel_in_base64(store):
                 await double.submit(client, data)
 
 
-async def test_small_values_cause_no_request_for_the_store_and_large_ones_no_thread(monkeypatch):
+async def test_small_values_cause_no_request_for_the_store_and_large_ones_no_thread(
+    monkeypatch, request
+):
     async with VirtualCluster(tasks=[echo, collect]) as cluster:
         client = cluster.client()
         with monkeypatch.context() as patch:
@@ -254,6 +256,7 @@ async def test_small_values_cause_no_request_for_the_store_and_large_ones_no_thr
             await job.send_message("notes", "!")
             assert await job.result() == "0000000000!"
             await cluster.advance(days=1)
+        request.getfixturevalue("with_store")
         before = set(threading.enumerate())  # a checkpoint's function may have started one
         assert await (await echo.submit(client, HUGE)).result() == HUGE
         assert set(threading.enumerate()) <= before

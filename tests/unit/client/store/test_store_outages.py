@@ -121,6 +121,7 @@ async def test_a_small_enqueue_shares_no_request_with_a_large_one(store):
         assert [at for at, each in enumerate(outcomes) if isinstance(each, Unavailable)] == [10]
 
 
+@pytest.mark.usefixtures("with_store")
 def test_a_large_outbox_row_holds_up_only_its_own_queue(tmp_path, monkeypatch):
     def refuse(*_):
         raise OSError("down")

@@ -551,6 +551,7 @@ async def test_priorities_delays_deadlines_and_pauses_apply_to_each_job(app, cal
     assert calls == [[5, 1], [2], [4]]
 
 
+@pytest.mark.usefixtures("with_store")
 async def test_large_items_and_results_go_through_the_store(app, calls):
     @app.batch(size=3)
     def reverse(texts: list[str]) -> list[str]:

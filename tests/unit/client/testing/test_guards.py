@@ -179,8 +179,8 @@ def test_a_task_in_a_process_cannot_reach_a_real_cluster(real, tmp_path, monkeyp
 
 
 FORGETS_THE_FIXTURE = """
-import pytest
-from timeball.client import App
+import pytest, subprocess, sys
+from timeball.client import App, SyncClient
 
 app = App("shop")
 
@@ -191,9 +191,12 @@ def double(number: int) -> int:
 def test_forgets():
     double.enqueue(1)
 
-@pytest.mark.timeball(check_replays=True)
-def test_has_only_the_marker():
-    double.enqueue(1)
+def test_forgets_in_a_process():
+    subprocess.run([sys.executable, "-c", "import test_user; test_user.test_forgets()"], check=True)
+
+def test_has_a_temporary_directory(tmp_path):
+    with SyncClient(tmp_path / "jobs") as client:
+        assert double.submit(client, 1).state() == "scheduled"
 
 @pytest.mark.timeball(app, raise_errors=False)
 def test_immediate(timeball_immediate):
@@ -210,23 +213,79 @@ def test_means_it():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("forbid", "outcome", "requests"),
-    [("true", "2 failed, 3 passed", 1), ("false", "1 failed, 4 passed", 2)],
-)
-def test_the_pytest_setting_or_the_marker_fails_a_test_that_forgot_its_fixture(
-    real, tmp_path, forbid, outcome, requests
-):
-    (tmp_path / "test_user.py").write_text(FORGETS_THE_FIXTURE)
-    (tmp_path / "pytest.ini").write_text(f"[pytest]\ntimeball_forbid_real_clusters = {forbid}")
-    output = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "--strict-markers", "--tb=line", "-ptimeball"],
-        cwd=tmp_path,
-        env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+def run_tests(directory, *arguments):
+    """Run Python in a project. The system's temporary directory is another one."""
+    (directory / "tmp").mkdir()
+    variables = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "TMPDIR": str(directory / "tmp")}
+    done = subprocess.run(
+        [sys.executable, *arguments],
+        cwd=directory,
+        env=os.environ | variables,
         capture_output=True,
         text=True,
         check=False,
-    ).stdout
-    assert outcome in output, output
+    )
+    return done.stdout + done.stderr
+
+
+@pytest.mark.slow
+def test_pytest_fails_a_test_that_forgot_its_fixture(real, tmp_path):
+    (tmp_path / "test_user.py").write_text(FORGETS_THE_FIXTURE)
+    options = ("-q", "--strict-markers", "--tb=line", "-ptimeball", "--basetemp=base")
+    output = run_tests(tmp_path, "-m", "pytest", *options)
+    assert "2 failed, 4 passed" in output, output
     assert f"a test tried to reach the real cluster at {real.url}" in output
-    assert real.requests == requests
+    assert real.requests == 1
+
+
+@pytest.mark.slow
+def test_the_pytest_setting_allows_real_clusters(real, tmp_path):
+    (tmp_path / "test_user.py").write_text(FORGETS_THE_FIXTURE)
+    (tmp_path / "pytest.ini").write_text("[pytest]\ntimeball_forbid_real_clusters = false")
+    output = run_tests(tmp_path, "-m", "pytest", "-ptimeball", "test_user.py::test_forgets")
+    assert ("1 passed" in output, real.requests) == (True, 1), output
+
+
+def test_only_a_directory_in_the_temporary_one_is_no_real_cluster(tmp_path, monkeypatch):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "tmp"))
+    with guards.forbidding():
+        for name, is_allowed in (("tmp/jobs", True), ("tmp-jobs", False), ("tmp/../jobs", False)):
+            with SyncClient(tmp_path / name) as client:
+                assert uses_network(client.stepped) == is_allowed
+
+
+DJANGO_PROJECT = {
+    "settings.py": "INSTALLED_APPS = ['timeball.client.django', 'shop']",
+    "shop/management/commands/test.py": """
+from django.core.management.commands import test
+
+class Command(test.Command):
+    def handle(self, *args, **options):
+        print("the project's own command")
+        super().handle(*args, **options)
+""",
+    "test_user.py": """
+from django.test import SimpleTestCase
+from timeball.client import SyncClient
+from timeball.testing import allow_real_cluster
+
+class Tests(SimpleTestCase):
+    def test_forgets(self):
+        SyncClient().create()
+
+    def test_means_it(self):
+        with allow_real_cluster():
+            SyncClient().create()
+""",
+}
+
+
+@pytest.mark.slow
+def test_django_fails_a_test_that_forgot_its_cluster(real, tmp_path):
+    for name, text in DJANGO_PROJECT.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    output = run_tests(tmp_path, "-m", "django", "test", "--settings=settings")
+    for text in ("project's own command", "FAIL: test_forgets", "FAILED (failures=1)"):
+        assert text in output, output
+    assert real.requests == 1

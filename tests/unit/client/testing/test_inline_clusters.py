@@ -1,7 +1,9 @@
 """`ImmediateCluster` and `RecordingCluster`."""
 
 import asyncio
+import contextlib
 import os
+import random
 import sys
 import threading
 import unittest
@@ -19,6 +21,7 @@ from timeball.client import (
     Retry,
     RetryLater,
     TaskFailed,
+    Worker,
     Workflow,
     current_execution,
     task,
@@ -27,6 +30,7 @@ from timeball.client.testing import (
     ImmediateCluster,
     NotIdle,
     RecordingCluster,
+    SyncVirtualCluster,
     TimeStood,
     inline_worker,
 )
@@ -348,53 +352,37 @@ def test_within_is_no_number(timeball_immediate):
         timeball_immediate.run_until_idle(within=60)
 
 
-@pytest.mark.parametrize("kind", [RecordingCluster, ImmediateCluster])
-def test_jobs_run_in_the_order_of_enqueueing_whatever_their_keys(kind):
+def order_of_runs(kind, keys, limits):
+    """Enqueue a job for each key while none can start, and return the order of their runs."""
     app, order = App("shop"), []
-    keys = ["a", "a", "b", "", "a", "c"]
     api = app.limit("api", max_concurrency=5)
 
-    @app.task
-    def plain(number: int) -> None:
+    @app.task(limits=[api] if limits else [])
+    async def note(number: int) -> None:
         order.append(number)
 
-    @app.task(limits=[api])
-    def limited(number: int) -> None:
-        order.append(number)
-
-    @app.task
-    def fan_out() -> None:
-        for number, key in enumerate(keys * 2):
-            chosen = plain if number < len(keys) else limited
-            chosen.with_options(partition_key=key).enqueue(number)
-
-    with kind() as cluster:
-        fan_out.enqueue()
+    with kind() as cluster, contextlib.ExitStack() as stack:
+        cluster.client().pause_queue(note.queue)
+        for number, key in enumerate(keys):
+            note.with_options(partition_key=key).enqueue(number)
+        if kind is SyncVirtualCluster:
+            stack.enter_context(cluster.working(lambda c: Worker(c, tasks=[note], concurrency=1)))
+        cluster.client().resume_queue(note.queue)
         cluster.run_due()
-    assert order == list(range(12))
+    return order
 
 
-@pytest.mark.parametrize("kind", [ImmediateCluster, RecordingCluster])
-def test_a_key_keeps_the_only_place_of_a_shared_limit_while_it_has_jobs(kind):
-    """Users' tests rely on this order, which is that of release 0.23.0."""
-    app, order = App("shop"), []
-    each = app.limit("customer", max_concurrency=1)
-    shared = app.limit("api", max_concurrency=1)
+@pytest.mark.parametrize("limits", [False, True])
+@pytest.mark.parametrize("kind", [RecordingCluster, ImmediateCluster])
+def test_keys_take_turns_as_they_do_for_a_worker(kind, limits):
+    assert order_of_runs(kind, "aaabbc", limits) == [0, 3, 5, 1, 4, 2]
+    keys = random.Random(0).choices(["", "a", "a", "a", "b", "c", "d"], k=40)
+    assert order_of_runs(kind, keys, limits) == order_of_runs(SyncVirtualCluster, keys, limits)
 
-    @app.task(limits=[each.per("customer"), shared])
-    def call(customer: str, number: int) -> None:
-        order.append(f"{customer}{number}")
 
-    @app.task
-    def fan_out() -> None:
-        for number in (1, 2):
-            for customer in "ab":
-                call.enqueue(customer, number)
-
-    with kind() as cluster:
-        fan_out.enqueue()
-        cluster.run_due()
-    assert order == ["a1", "a2", "b1", "b2"]
+@pytest.mark.parametrize("kind", [RecordingCluster, ImmediateCluster])
+def test_jobs_without_a_key_run_in_the_order_of_their_enqueues(kind):
+    assert order_of_runs(kind, 40 * [""], limits=False) == list(range(40))
 
 
 def test_a_cluster_leaves_the_limit_of_open_files_alone():

@@ -142,7 +142,7 @@ def test_inline_cluster_says_that_it_runs_no_declared_schedule(kind, declared_by
         cluster.assert_not_enqueued(tidy)
         with pytest.warns(UsageWarning, match="'tidy' has come due.*timeball_sync_cluster"):
             cluster.advance(hours=1)
-        with pytest.warns(UsageWarning, match="'tidy' has come due"):
+        with pytest.raises(AssertionError, match="'tidy' has come due"):
             cluster.assert_not_enqueued(tidy)
 
         remind.with_options(delay=DAY).enqueue()  # a test of something else gets no warning

@@ -99,6 +99,7 @@ async def test_the_values_of_a_batch_call_are_freed(cluster, how):
 
 
 @pytest.mark.parametrize("how", ["error", "timeout", "cancel"])
+@pytest.mark.usefixtures("with_store")
 async def test_an_argument_from_the_object_store_is_freed(cluster, how):
     client, one = cluster.client(), endings.with_argument.with_options(timeout_ms=1_000)
     job = await one.submit(client, how, bytes(5_000_000))

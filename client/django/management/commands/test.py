@@ -1,0 +1,28 @@
+"""`manage.py test`, in which a call to a real cluster fails, as Django keeps mails in the test."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from django.apps import apps
+from django.core.management import find_commands, load_command_class
+
+from timeball.client.transport import guards
+
+
+def _replaced_command() -> Any:
+    """Return the class that would be the command without this module, such as a project's own."""
+    configs = list(apps.get_app_configs())
+    # Django takes a command from the first app that has it.
+    later = configs[configs.index(apps.get_app_config("timeball")) + 1 :]
+    owners = [x.name for x in later if "test" in find_commands(str(Path(x.path, "management")))]
+    return type(load_command_class(owners[0] if owners else "django.core", "test"))
+
+
+class Command(_replaced_command()):  # type: ignore[misc]
+    """Runs the tests with real clusters forbidden; see `allow_real_cluster`."""
+
+    def handle(self, *args: Any, **options: Any) -> Any:
+        with guards.forbidding():
+            return super().handle(*args, **options)
