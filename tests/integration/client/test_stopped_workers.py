@@ -10,7 +10,7 @@ import signal
 import subprocess
 import sys
 from collections import Counter
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -33,14 +33,15 @@ class Fleet:
     """Starts workers and jobs in a directory, and reads what the jobs have noted there."""
 
     def __init__(self, cluster, client, directory):
-        self.client, self.directory, self.queue = client, directory, "careless"
+        self.client, self.directory = client, directory
         self.environment = WORKER.environment(cluster.urls) | {"PYTHONPATH": str(TESTS)}
         (directory / "notes").touch()
 
     @contextmanager
     def worker(self, is_runner, drain="0s"):
         work = ["--exec", EXEC] if is_runner else [careless.__name__, "--allow-commands"]
-        options = ["--queue", self.queue, "--concurrency", "50", "--lease", "3s", "--drain", drain]
+        queue = "scripts" if is_runner else "careless"
+        options = ["--queue", queue, "--concurrency", "50", "--lease", "3s", "--drain", drain]
         with (self.directory / "log").open("a") as log:
             command = [TIMEBALL, "worker", *work, *options]
             process = subprocess.Popen(
@@ -54,13 +55,13 @@ class Fleet:
 
     async def enqueue(self, kind, name, retry=ONCE):
         if kind == "exec":
-            job = await self.client.create(queue=self.queue, payload=name, retry=retry)
+            job = await self.client.create(queue="scripts", payload=name, retry=retry)
         elif kind == "command":
             command = Command(careless.SCRIPT, env={"HOME": str(self.directory), "name": name})
             options = {"payload": command.payload(), "requires": command.requires(), "retry": retry}
-            job = await self.client.create(queue=self.queue, **options)
+            job = await self.client.create(queue="careless", **options)
         else:
-            task = careless.app.tasks[kind].with_options(queue=self.queue, retry=retry)
+            task = careless.app.tasks[kind].with_options(retry=retry)
             job = await task.submit(self.client, name)
         return job.execution_id
 
@@ -77,8 +78,8 @@ def is_running(pid):
     return state.stdout.strip()[:1] not in (b"", b"Z")
 
 
-async def until(condition):
-    async with asyncio.timeout(60):
+async def until(condition, limit_s=60):
+    async with asyncio.timeout(limit_s):
         while not condition():  # noqa: ASYNC110 (other processes tell nobody)
             await asyncio.sleep(0.05)
 
@@ -136,7 +137,9 @@ async def test_no_stop_repeats_an_only_attempt_fakes_a_success_or_leaves_a_proce
                 jobs[name] = await fleet.enqueue(kind, name, retry)
             await until(lambda slow=slow: slow.keys() <= dict(fleet.noted("start")).keys())
             await asyncio.gather(trickle(how), end(tasks, how), end(runner, how))
-        await until(lambda: not fleet.survivors())
+        with suppress(TimeoutError):
+            await until(lambda: not fleet.survivors(), limit_s=10)
+        assert not fleet.survivors()
 
     (fleet.directory / "calm").touch()
     with fleet.worker(False), fleet.worker(True):

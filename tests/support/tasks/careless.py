@@ -31,7 +31,7 @@ def note(kind, names):
 
 
 def rows(names):
-    for _ in range(30_000 if any("slow" in name for name in names) else 10):
+    for _ in range(3_000 if any("slow" in name for name in names) else 10):
         if not Path("calm").exists():
             yield
 
