@@ -12,7 +12,7 @@ task had asked by then. It is used only once the cluster no longer finds the job
 A read is new once the replay has made its latest stored call. Before that, the log may lack its
 count: `Snooze` resets the counts, and earlier releases did not count every read.
 
-A refusal that a wait has followed stands too, because the key or the job that caused it may expire.
+An error of a change that a wait has followed stands too, so that a replay takes the same path.
 See `start_over` for the exceptions. The log answers nothing about an id that one run has both found
 and missed, because that task asks several clusters.
 
@@ -303,6 +303,10 @@ class ReadLog:
             return None
         self._count(request)
         return decode(answer.value, type=Problem)
+
+    def is_tried_again(self, request: str) -> bool:
+        """Whether `start_over` has lifted the next refusal of a request."""
+        return f"{_REFUSED}{request} {self._asked[request] + 1}" in self._earlier
 
     def add_refusal(self, request: str, problem: Problem) -> None:
         """Keep a refusal."""

@@ -46,7 +46,7 @@ class InboxWaits:
         # One refusal proves little: the asker may go on to make room in its own inbox. Only one in
         # a later lease, with no progress between, shows that it waits.
         token = before.token if before is not None and before[:2] == wait else asker.token
-        is_confirmed = token != asker.token and not _has_pending_call(asker)
+        is_confirmed = token != asker.token and not _pending(asker)
         self._refusals[_identity(asker)] = _Refusal(*wait, token, is_confirmed)
         if len(self._refusals) > _MAX_ASKERS:
             self._refusals.popitem(last=False)
@@ -68,12 +68,15 @@ def _identity(execution: Execution) -> _Identity:
 
 
 def _progress(execution: Execution) -> object:
-    """Return a value that changes when an execution stores a checkpoint or receives a message."""
+    """Return a value that changes when an execution stores a checkpoint, or one of its waits ends."""
     table = execution.table
-    # A restart discards the checkpoints, so their number alone could repeat.
-    return table and (table.generation, len(table.checkpoints), table.checkpoint_bytes)
+    if table is None:
+        return None
+    # A restart discards the checkpoints, so their number alone could repeat. A branch whose sleep
+    # has just ended may make room in the inbox, although another branch is refused before that.
+    return table.generation, len(table.checkpoints), table.checkpoint_bytes, _pending(execution)
 
 
-def _has_pending_call(execution: Execution) -> bool:
+def _pending(execution: Execution) -> int:
     calls = () if execution.table is None else execution.table.checkpoints.values()
-    return any(call.status is CheckpointStatus.PENDING for call in calls)
+    return sum(call.status is CheckpointStatus.PENDING for call in calls)
