@@ -68,7 +68,7 @@ def _identity(execution: Execution) -> _Identity:
 
 
 def _progress(execution: Execution) -> object:
-    """Return a value that changes when an execution stores a checkpoint, or one of its waits ends."""
+    """Return a value that changes when an execution stores a checkpoint or ends a wait."""
     table = execution.table
     if table is None:
         return None

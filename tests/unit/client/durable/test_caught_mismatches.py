@@ -132,7 +132,8 @@ async def test_the_path_of_a_caught_mismatch_decides_no_patch():
         run = current_execution()
         is_broken = run.delivery.durable is not None and run.attempt == 1
         if run.delivery.durable is not None:
-            await mail.aenqueue("deployed")  # stored at the failure, with all answers of `patched`
+            with run.unchecked():  # stored at the failure, with all answers of `patched`
+                await mail.aenqueue("deployed")
         with suppress(Exception):
             await run.checkpoint("quote", new_quote if is_broken else old_quote)
             await run.sleep("pause", HOUR)

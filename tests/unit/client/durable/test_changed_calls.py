@@ -45,13 +45,13 @@ def paying(names, failing, form):
 
 @pytest.mark.parametrize("form", ["argument", "keyword", "partial", "lambda"])
 async def test_a_loop_over_changed_items_does_not_get_the_values_of_others(form):
-    with pytest.raises(TaskFailed, match=r"'pay' was stored for .*f\"pay \{item\}\"") as raised:
+    with pytest.raises(TaskFailed, match="'pay' with other arguments") as raised:
         await result_of(paying(["ann", "bob", "eve", "joe"], "eve", form))
     assert raised.value.error_type == "CheckpointMismatch"
 
 
 async def test_a_loop_that_has_lost_the_first_of_two_items_fails_too():
-    with pytest.raises(TaskFailed, match="its name repeats"):
+    with pytest.raises(TaskFailed, match="'pay' with other arguments"):
         await result_of(paying(["ann", "bob"], "bob", "argument"))
 
 
@@ -66,7 +66,7 @@ async def test_a_loop_that_was_interrupted_in_its_second_item_fails_too():
         for who in unpaid.copy():
             await run.checkpoint("pay", pay, who)
 
-    with pytest.raises(TaskFailed, match="its name repeats"):
+    with pytest.raises(TaskFailed, match="'pay' with other arguments"):
         await result_of(body, timeout_ms=60_000)
 
 
@@ -86,20 +86,18 @@ def paying_with_keys(*versions):
 
 
 async def test_an_item_does_not_get_the_key_of_one_that_has_failed():
-    with pytest.raises(TaskFailed, match=r"'pay#2' .* its name repeats"):
+    with pytest.raises(TaskFailed, match="'pay#2' with other arguments"):
         await result_of(paying_with_keys(["ann", "bob"], ["ann", "eve"]))
 
 
-async def test_a_name_that_is_used_once_keeps_its_key_with_a_warning():
-    async with started(paying_with_keys(["bob"], ["eve"])) as execution:
-        await execution.result()
-        [warning] = (await execution.view()).warnings
-    assert "other arguments, and it gets the same checkpoint_key" in warning
+async def test_the_only_item_does_not_get_the_key_of_one_that_has_failed_either():
+    with pytest.raises(TaskFailed, match="'pay' with other arguments"):
+        await result_of(paying_with_keys(["bob"], ["eve"]))
 
 
-async def test_a_loop_that_names_its_items_goes_on():
-    body = paying(["ann", "eve"], "eve", "named")
-    assert await result_of(body) == {"eve": "receipt of eve"}
+async def test_a_loop_that_names_its_items_must_not_lose_one():
+    with pytest.raises(TaskFailed, match="without repeating the stored step 'pay ann'"):
+        await result_of(paying(["ann", "eve"], "eve", "named"))
 
 
 @pytest.mark.parametrize("before", [[1], [1, 2]])
@@ -112,22 +110,8 @@ async def test_children_of_a_list_that_a_deploy_has_changed_are_not_mixed_up(bef
         await run.sleep("pause", HOUR)
         return results
 
-    with pytest.raises(TaskFailed, match="'double' was stored for another function or other"):
+    with pytest.raises(TaskFailed, match="'double' with other arguments"):
         await result_of(body)
-
-
-async def test_a_name_that_is_used_once_keeps_its_value_with_a_warning():
-    amounts = ["5", "7"]
-
-    async def body(run):
-        charged = await run.checkpoint("charge", str, amounts.pop(0))
-        await run.sleep("pause", HOUR)
-        return charged
-
-    async with started(body) as execution:
-        assert await execution.result() == "5"
-        [warning] = (await execution.view()).warnings
-    assert "checkpoint 'charge' was stored for another function or other arguments" in warning
 
 
 async def test_times_floats_objects_and_unchecked_calls_may_differ():
@@ -161,35 +145,3 @@ def test_the_hash_of_a_call_is_the_same_in_every_release():
         hash_of(*inputs_of_call(max, ("ann", 1, {2, 3}, User("bob")), {"key": None}))
         == 259335018071516
     )
-
-
-@pytest.mark.parametrize("kind", ["checkpoint", "receive"])
-async def test_a_renamed_call_is_warned_of(kind, caplog):
-    names = ["charge", "charge card"]
-
-    async def body(run):
-        name = names.pop(0) if len(names) > 1 else names[0]
-        await (run.receive(name) if kind == "receive" else run.checkpoint(name, int))
-        await run.sleep("pause", HOUR)
-
-    async with started(body) as execution:
-        await execution.cluster.advance(minutes=1)
-        if kind == "receive":
-            await execution.send("charge")
-        await execution.cluster.advance(hours=2)
-        assert "passed over the stored checkpoint 'charge'" in caplog.text
-        assert "stored checkpoint 'charge'" in (await execution.view()).warnings[0]
-
-
-@pytest.mark.parametrize("codes", [(1234, 5678), (0.25, 0.75)])
-async def test_the_warning_about_a_random_argument_advises_a_checkpoint(codes):
-    drawn = iter(codes)
-
-    async def body(run):
-        await run.checkpoint("mail", str, next(drawn))
-        await run.sleep("pause", HOUR)
-
-    async with started(body) as execution:
-        await execution.result()
-        [warning] = (await execution.view()).warnings
-    assert "get it from a checkpoint" in warning

@@ -245,7 +245,10 @@ async def test_a_continuation_stays_on_its_version_unless_another_is_named():
     def versioned(version):
         @App("shop", version=version).task(name="quote", pinned=True)
         async def quote() -> list[str]:
-            return [await current_execution().checkpoint("begin", lambda: version), version]
+            def begin() -> str:
+                return version
+
+            return [await current_execution().checkpoint("begin", begin), version]
 
         return quote
 

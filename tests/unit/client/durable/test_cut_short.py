@@ -110,7 +110,8 @@ async def test_a_change_that_a_deploy_adds_to_an_expired_block_is_warned_of():
         with suppress(BlockTimeout):
             async with run.timeout("work", MINUTE):
                 if execution.elapsed > HOUR:
-                    await notify.aenqueue("added")
+                    with run.unchecked():
+                        await notify.aenqueue("added")
                 await run.receive("never")
         await run.sleep("pause", HOUR)
 

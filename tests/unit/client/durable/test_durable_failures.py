@@ -261,9 +261,9 @@ def trip(reacts, ending="return"):
 @pytest.mark.parametrize("ending", ["return", "checkpoint", "resume", "restart"])
 async def test_a_task_cannot_succeed_after_another_branch_has_undone_its_steps(ending, caplog):
     book, effects = trip(True, ending)
-    with pytest.raises(TaskFailed, match=r"'cancel' ran after 'pay' had raised") as raised:
+    with pytest.raises(TaskFailed, match="without repeating the stored step 'cancel'") as raised:
         await run_to_end(book)
-    assert raised.value.error_type == "CheckpointError"
+    assert raised.value.error_type == "CheckpointMismatch"
     assert "ship" not in effects
     assert caplog.text.count("although checkpoint 'pay' has raised in another branch") == 1
 

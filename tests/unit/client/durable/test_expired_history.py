@@ -221,7 +221,8 @@ async def test_a_message_to_a_job_that_was_looked_up_is_replayed(monkeypatch, ha
 async def poll() -> list[object]:
     run, job = current_execution(), await done.with_options(delay=20 * HOUR).aenqueue(5)
     while await job.state() != "succeeded":
-        await run.sleep("poll", HOUR)
+        with run.unchecked():
+            await run.sleep("poll", HOUR)
     seen = [await job.result(), *[item async for item in job.stream("news")]]
     await run.receive("go")
     return seen
@@ -268,7 +269,8 @@ async def test_a_task_may_try_a_reserved_key_until_it_is_free(waits):
             try:
                 return (await single.aenqueue()).status
             except DuplicateJob:
-                await current_execution().checkpoint("alert", int)
+                with current_execution().unchecked():
+                    await current_execution().checkpoint("alert", int)
                 if not waits:
                     raise
                 await current_execution().sleep("again", HOUR)

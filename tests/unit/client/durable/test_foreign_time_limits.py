@@ -92,7 +92,8 @@ async def test_a_limit_that_a_replay_does_not_find_again_is_warned_of(change):
 
         async def sign():
             if is_deployed and change == "added wait":
-                await run.sleep("added", MINUTE)
+                with run.unchecked():
+                    await run.sleep("added", MINUTE)
             await run.receive("signature")
 
         if is_deployed and change == "removed":
@@ -150,7 +151,8 @@ async def test_a_restart_keeps_the_message_of_a_receive_that_its_replay_has_not_
             async with asyncio.timeout(60):
                 await run.checkpoint("start", asyncio.sleep, 0)
                 await asyncio.sleep(0 if execution.elapsed < SECOND else 600)
-                await run.receive("amount")
+                with run.unchecked():
+                    await run.receive("amount")
         run.restart(True)
         return None
 
@@ -305,7 +307,8 @@ async def test_a_limit_holds_if_a_deploy_adds_a_checkpoint_before_its_wait():
     async def body(run):
         async def sign():
             if execution.elapsed > MINUTE:
-                await run.checkpoint("added", asyncio.sleep, 0)
+                with run.unchecked():
+                    await run.checkpoint("added", asyncio.sleep, 0)
             await run.receive("first")
             await run.receive("second")
 

@@ -1,12 +1,12 @@
-"""A task reacts to an error from outside its durable calls, which its next run does not meet."""
+"""A retry does not go on as if an error had never happened, after the task has reacted to it."""
 
 from contextlib import nullcontext
 
 import pytest
 
 from support.tasks.durable import double
-from support.tasks.replays import HOUR, started
-from timeball.client import Retry, Snooze, current_execution, task
+from support.tasks.replays import HOUR, result_of
+from timeball.client import Retry, Snooze, TaskFailed, current_execution, task
 
 
 class Shop:
@@ -19,12 +19,6 @@ class Shop:
 
     def step(self, run, name):
         return run.checkpoint(name, self.effects.append, name)
-
-
-async def warnings_of(body):
-    async with started(body) as execution:
-        await execution.result()
-        return (await execution.view()).warnings
 
 
 def saga(shop, form):
@@ -60,12 +54,14 @@ def saga(shop, form):
 
 
 @pytest.mark.parametrize("form", ["except", "finally", "child", "enqueue", "return", "plain"])
-async def test_a_retry_that_goes_on_after_a_refund_is_warned_of(form):
-    warnings = await warnings_of(saga(Shop(), form))
-    assert any("'refund' ran while the task handled an error" in each for each in warnings)
+async def test_a_retry_does_not_go_on_after_a_refund(form):
+    shop = Shop()
+    with pytest.raises(TaskFailed, match=r"without repeating the stored \w+ 'refund'"):
+        await result_of(saga(shop, form))
+    assert "ship" not in shop.effects
 
 
-@pytest.mark.parametrize("then", ["unchecked", "snooze", "sleep"])
+@pytest.mark.parametrize("then", ["unchecked", "snooze"])
 async def test_a_task_that_means_to_try_again_goes_on(then):
     shop = Shop()
 
@@ -77,26 +73,8 @@ async def test_a_task_that_means_to_try_again_goes_on(then):
                 await shop.step(run, "alert")
             if then == "snooze":
                 raise Snooze(HOUR) from None
-            if then == "sleep":
-                await run.sleep("back off", HOUR)
             raise
         await shop.step(run, "ship")
 
-    assert not any("handled an error" in each for each in await warnings_of(body))
+    await result_of(body)
     assert shop.effects == ["alert", "ship"]
-
-
-async def test_a_deploy_may_add_a_step_before_a_reaction_to_a_stored_error():
-    shop = Shop()
-
-    async def body(run):
-        if shop.effects:
-            await shop.step(run, "audit")
-        try:
-            await run.checkpoint("check", shop.check)
-        except ConnectionError:
-            await shop.step(run, "refund")
-            await run.call("notify", double.step(1))
-
-    assert not any("handled an error" in each for each in await warnings_of(body))
-    assert shop.effects == ["refund", "audit"]

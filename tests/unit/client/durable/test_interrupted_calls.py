@@ -149,7 +149,7 @@ async def test_a_replay_that_would_beat_an_expired_limit_fails():
             await run.checkpoint("ship", lambda: pytest.fail("shipped"))
         await run.sleep("pause", HOUR)
 
-    with pytest.raises(TaskFailed, match="a time limit around the durable call 'slow' expired"):
+    with pytest.raises(TaskFailed, match="step 'ship' without repeating the stored sleep 'pause'"):
         await result_of(body)
 
 

@@ -59,7 +59,8 @@ async def test_a_task_that_starts_over_tries_a_reserved_key_again(snoozes):
     async def insist(_id: str) -> str:
         with suppress(DuplicateJob):
             return (await single.aenqueue()).status
-        await current_execution().call("alert", noise.step())
+        with current_execution().unchecked():
+            await current_execution().call("alert", noise.step())
         raise Snooze(HOUR) if snoozes else RuntimeError("busy")
 
     assert await result_of(insist) == "created"

@@ -31,12 +31,15 @@ def shop(version):
     """Return one version of an app. Each action of an order notes the version that performs it."""
     app = App("shop", queue="shop", version=version)
 
+    def begin() -> str:
+        return version
+
     @app.task(name="order", pinned=True, retry=Retry(max_attempts=2, initial_ms=600_000))
     async def order(actions: list[str]) -> list[str]:
         run = current_execution()
         if restarted := run.restart_value(list[str], []):
             return [*restarted, version]
-        seen = [await run.checkpoint("begin", lambda: version)]
+        seen = [await run.checkpoint("begin", begin)]
         for action in actions:
             if action == "sleep":
                 await run.sleep("sleep", 10 * MINUTE)

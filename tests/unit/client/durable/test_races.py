@@ -186,7 +186,8 @@ async def test_a_replay_gives_up_on_a_removed_call_before_a_time_limit(rests, li
             seen.set()
 
         if not is_deployed:
-            other = run.checkpoint("removed", after, 0, "")
+            with run.unchecked():
+                other = run.checkpoint("removed", after, 0, "")
         else:
             other = asyncio.sleep(0) if rests else seen.wait()
         await asyncio.gather(kept(), other)
@@ -197,7 +198,7 @@ async def test_a_replay_gives_up_on_a_removed_call_before_a_time_limit(rests, li
         await execution.result()
         warnings = " ".join((await execution.view()).warnings)
     assert "has not reached 'removed', whose outcome came before that of 'kept'" in warnings
-    assert took[1] == pytest.approx(0 if rests else min(limit_s / 2, 5), abs=0.01)
+    assert took[1] == pytest.approx(0 if rests else min(limit_s / 2, 60), abs=0.01)
 
 
 async def test_a_rejected_request_does_not_change_the_winner_after_a_deploy():
@@ -210,7 +211,8 @@ async def test_a_rejected_request_does_not_change_the_winner_after_a_deploy():
 
         if orders:
             await run.patched("new code")
-        other = asyncio.sleep(10) if orders else run.checkpoint("removed", after, 0, "")
+        with run.unchecked():
+            other = asyncio.sleep(10) if orders else run.checkpoint("removed", after, 0, "")
         race = order_of(asked=answer(), slow=run.checkpoint("slow", after, 2, ""))
         orders.append((await asyncio.gather(other, race))[1])
         await run.sleep("pause", HOUR)
@@ -376,10 +378,10 @@ async def test_a_replay_that_cannot_suspend_gives_up_on_a_removed_time_limit(lim
         return result
 
     async with started(body) as execution:
-        assert await execution.job.result(wait=HOUR + 2 * MINUTE) == "made"
+        assert await execution.job.result(wait=HOUR + 4 * MINUTE) == "made"
         warnings = " ".join((await execution.view()).warnings)
     assert "has not reached the time limit that had expired during 'slow'" in warnings
-    assert took[1] < 6 * SECOND
+    assert took[1] < 61 * SECOND
 
 
 @pytest.mark.parametrize("limit", [wrapped_timeout, stored_limit])

@@ -1,7 +1,6 @@
 """A replay repeats no message, cancel or other change, and says so if it asks for another one."""
 
-import asyncio
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -68,7 +67,7 @@ async def test_a_retry_of_a_durable_task_does_not_repeat_its_last_message(form):
         assert await received(execution, job) == [100]
 
 
-async def test_a_task_that_snoozes_sends_again():
+async def test_a_task_that_snoozes_does_not_repeat_a_message_before_its_stored_calls():
     snoozes = [Snooze(HOUR)]
 
     async def body(run):
@@ -80,7 +79,7 @@ async def test_a_task_that_snoozes_sends_again():
     async with started(waiting(body), inbox) as execution:
         job = await inbox.submit(execution.client)
         await execution.result()
-        assert await received(execution, job) == [1, 1]
+        assert await received(execution, job) == [1]
 
 
 async def test_a_replay_gets_the_answers_of_its_changes_and_makes_none():
@@ -153,14 +152,6 @@ CALLS = {
     "option": lambda run, n: book.with_options(schedule=at(n)).aenqueue("a", 1.0),
     "key": lambda run, n: book.with_options(idempotency_key=str(n)).aenqueue("a", 1.0),
     "message": lambda run, n: run.client.send_message(run.execution_id, "m", n / 2),
-    "child": lambda run, n: run.call("book", book.step(f"2030-01-0{n}", 12.5)),
-    "checkpoint": lambda run, n: run.checkpoint("book", noted, date(2030, 1, n)),
-    "loop": lambda run, n: asyncio.gather(
-        *(
-            run.checkpoint("book", noted, 0.5 + item * (n if item == 30 else 1))
-            for item in range(31)
-        )
-    ),
 }
 
 

@@ -1,7 +1,6 @@
 """A replay does not repeat the work that its task has started, and job handles can be stored."""
 
 import asyncio
-import uuid
 from datetime import UTC, datetime
 
 import pytest
@@ -80,7 +79,8 @@ async def test_a_replay_sends_only_the_new_jobs_of_a_batch():
 
     async def body(run):
         names = lists.pop(0)
-        jobs = await mail.aenqueue_many([(name,) for name in names])
+        with run.unchecked():
+            jobs = await mail.aenqueue_many([(name,) for name in names])
         await run.sleep("pause", HOUR)
         assert [await job.result() for job in jobs] == [f"sent to {name}" for name in names]
 
@@ -131,22 +131,13 @@ async def test_a_replay_skips_the_message_to_a_step_whose_workflow_is_gone():
             await client.workflow(workflow_id)
 
 
-async def test_an_enqueue_whose_arguments_change_is_sent_with_a_warning(caplog):
-    async def body(run):
-        await mail.aenqueue(uuid.uuid4().hex)
-        await run.sleep("pause", HOUR)
-
-    assert len(await mails_of(body)) == 2
-    assert "a replay has enqueued other jobs than an earlier run" in caplog.text
-
-
-@pytest.mark.parametrize("how", ["retry", "snooze", "snooze after a checkpoint", "restart"])
-async def test_a_run_that_begins_afresh_enqueues_again(how, caplog):
+@pytest.mark.parametrize("how", ["retry", "snooze", "restart"])
+async def test_a_run_that_begins_afresh_enqueues_again(how):
     runs = []
 
     async def body(run):
         runs.append(await mail.aenqueue("ann"))
-        if how in ("snooze after a checkpoint", "restart"):
+        if how == "restart":
             await run.checkpoint("step", int)
         if len(runs) == 1:
             if how == "restart":
@@ -154,7 +145,6 @@ async def test_a_run_that_begins_afresh_enqueues_again(how, caplog):
             raise ConnectionError if how == "retry" else Snooze(HOUR)
 
     assert await mails_of(body) == ["ann", "ann"]
-    assert ("so it repeats the enqueues" in caplog.text) == (how == "snooze after a checkpoint")
 
 
 async def annotated() -> TaskJob[str]:

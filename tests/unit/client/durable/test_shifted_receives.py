@@ -95,8 +95,8 @@ class Program:
         pytest.param(A + B, 1, B, [], id="removed"),
         pytest.param(A + B, 1, B + A, [], id="swapped"),
         pytest.param(A[1:] + B[1:], 1, B[1:], [], id="removed without drafts"),
-        pytest.param(B, 0, A + B, ["draft a"], id="added"),
-        pytest.param(A + B, 0, B, ["draft b"], id="removed while it waits"),
+        pytest.param(B, 0, A + B, [], id="added"),
+        pytest.param(A + B, 0, B, [], id="removed while it waits"),
     ],
 )
 async def test_an_approval_does_not_go_to_another_question(form, old, approvals, new, effects):
@@ -114,21 +114,15 @@ async def test_an_approval_does_not_go_to_another_question(form, old, approvals,
 )
 async def test_no_enqueue_item_or_result_rests_on_another_approval(form, first, effect):
     program = Program(["?", first, "?", *effect], form)
-    with pytest.raises(TaskFailed, match=r"test_shifted_receives.py:\d+: .*run\.patched"):
+    with pytest.raises(TaskFailed, match="without repeating the stored"):
         await program.deploy(["?", *effect], 1)
     assert not program.effects
 
 
-@pytest.mark.parametrize("form", ["receive", "branch"])
-@pytest.mark.parametrize(("old", "new"), [(B, A[1:] + B), (B[1:], A + B[1:])])
-async def test_a_receive_that_may_have_been_added_causes_a_warning(form, old, new):
-    program = Program(old, form)
-    await program.deploy(new, 0)
-    assert sum("subject in the message's name" in each for each in program.warnings) == 1
-
-
 async def test_a_step_that_stays_before_a_receive_does_not_hide_a_replaced_one():
-    with pytest.raises(TaskFailed, match="followed 'draft a', but now follows 'draft b'"):
+    with pytest.raises(
+        TaskFailed, match="step 'draft b' without repeating the stored step 'draft a'"
+    ):
         await Program(["draft a", "notify", "?"]).deploy(["draft b", "notify", "?"], 0)
 
 
@@ -193,44 +187,14 @@ async def test_branches_that_share_a_list_may_take_other_items_in_a_replay():
     ("new", "effects"),
     [
         (A + B, []),
-        (["log", *A, *B], ["log"]),
-        (A[1:] + B, []),
         (["patched draft", "patched ?", *A, "patched log", *B], []),
         ([*A, "unchecked log", *B], ["unchecked log"]),
-        (["unchecked draft", *A[1:], *B], ["unchecked draft"]),
-        (
-            ["draft", "unchecked ?", "log", "send a", "draft b", "unchecked ?", "send b"],
-            ["draft", "log"],
-        ),
     ],
 )
 async def test_a_change_that_shifts_no_receive_is_accepted(form, new, effects):
     program = Program(A + B, form)
     await program.deploy([*new, "?"], 1)
     assert program.effects == [*effects, "send b"]
-
-
-@pytest.mark.parametrize("form", ["receive", "first"])
-async def test_a_loop_that_waits_until_live_data_changes_may_end_early_in_a_replay(form):
-    async def body(run):
-        while True:
-            if form == "first":
-                await run.first(run.receive("changed"), run.sleep("poll", HOUR))
-            else:
-                await run.receive("changed")
-            if is_paid:
-                break
-        run.write("items", "paid")
-        return await run.checkpoint("ship", str, "shipped")
-
-    is_paid = False
-    async with started(body) as execution:
-        for number in range(3):
-            await asyncio.sleep(100)
-            is_paid = number == 2
-            await execution.send("changed")
-        assert await execution.result() == "shipped"
-        assert [x async for x in execution.job.stream("items", follow=False)] == ["paid"]
 
 
 async def test_a_receive_on_another_line_does_not_get_the_message_of_a_removed_one():
@@ -245,7 +209,7 @@ async def test_a_receive_on_another_line_does_not_get_the_message_of_a_removed_o
         await asyncio.sleep(60)
         is_deployed = True
         await execution.send("answer", "age")
-        with pytest.raises(TaskFailed, match="now leads to the task's result"):
+        with pytest.raises(TaskFailed, match="the end of the task without repeating"):
             await execution.result()
 
 

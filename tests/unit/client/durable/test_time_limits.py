@@ -110,7 +110,8 @@ async def test_a_limit_holds_when_a_deploy_changes_its_block_and_duration():
         with suppress(BlockTimeout):
             async with run.timeout("signing", DAY if is_deployed else 2 * HOUR):
                 if is_deployed:
-                    await run.checkpoint("added", asyncio.sleep, 0)
+                    with run.unchecked():
+                        await run.checkpoint("added", asyncio.sleep, 0)
                 await run.sleep("nap", HOUR)
                 await run.receive("signature")
 
@@ -126,7 +127,8 @@ async def test_a_block_that_has_finished_never_expires_in_a_replay():
             await run.checkpoint("charge", asyncio.sleep, 0)
             await asyncio.sleep(1)
             if execution.elapsed > MINUTE:
-                await run.checkpoint("added by a deploy", asyncio.sleep, 0)
+                with run.unchecked():
+                    await run.checkpoint("added by a deploy", asyncio.sleep, 0)
         await run.sleep("pause", HOUR)
         return "done"
 
@@ -374,7 +376,8 @@ async def test_a_stored_call_that_the_replay_does_not_make_does_not_extend_a_lim
         async def removed_by_a_deploy():
             if run.attempt == 1:
                 await asyncio.sleep(1)
-                await run.checkpoint("old", int)
+                with run.unchecked():
+                    await run.checkpoint("old", int)
                 raise ConnectionError
 
         async with asyncio.TaskGroup() as group:
@@ -392,7 +395,8 @@ async def test_a_removed_call_does_not_extend_a_limit_whose_block_waits_for_an_e
     async def removed(run, place):
         if run.attempt == 1 and place == removed_in:
             await asyncio.sleep(1)
-            await run.checkpoint("old", int)
+            with run.unchecked():
+                await run.checkpoint("old", int)
             raise ConnectionError
 
     async def limited(run):
