@@ -83,7 +83,7 @@ class PeriodicTasks:
         self.names = {job.name for entry in self._entries for job in entry.forms}
         """The names that the jobs may have."""
         # A worker may serve only some of a module's tasks. Without these names, the cluster would
-        # take the others' schedules for removed, and a prune would cancel them.
+        # take the others' schedules for removed, and stop them.
         others = {name for task in defined for name in _job_names(task)} - self.names
         # Another program may have modules of the same names,
         # so the request holds only for these queues.
@@ -177,7 +177,15 @@ class PeriodicTasks:
         modules = {each.module for each in results if each.module}
         known = sorted(name for name in modules if not _is_unimported(name.rpartition("/")[2]))
         vouched = tuple(dict.fromkeys((*known, *self.request.modules)))
-        return replace(self.request, jobs=tuple(jobs), modules=vouched[:MAX_BATCH])
+        # Such a module may have another `App` object of the same name, whose tasks are not served.
+        loaded = (task for name in known for task in _tasks_in(name.rpartition("/")[2]))
+        others = {*self.request.others, *(x for task in loaded for x in _job_names(task))}
+        return replace(
+            self.request,
+            jobs=tuple(jobs),
+            modules=vouched[:MAX_BATCH],
+            others=tuple(sorted(others - self.names)),
+        )
 
     def blame(self, error: TimeballError) -> InvalidSchedule | None:
         """Return a rejection of the request as the error of the task that it names, if any."""

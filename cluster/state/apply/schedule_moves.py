@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from timeball.cluster.state.apply.executions import add_execution, complete_if_idle, skip_occurrence
 from timeball.cluster.state.apply.job_updates import put_job
 from timeball.cluster.state.apply.jobs import create
+from timeball.cluster.state.apply.run_definitions import keeps_time, present_definition
 from timeball.cluster.state.apply.timetables import reset_to_present
 from timeball.cluster.state.model.records import (
     Execution,
@@ -24,6 +25,7 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.model.schedule_records import copy_record, go_on_from
 from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.operations import NewJob, PutJob
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
@@ -117,10 +119,25 @@ def _take_waiting_runs(store: Store, old: Job, job: Job, covered_ms: int) -> Non
                 target.fired += 1
             else:
                 target.set_origin(run.nominal_ms, origin)
+            _keep_definition(store, old, job, at_ms)
             add_execution(store, job, run.nominal_ms, run.due_ms, store.number_occurrence())
         skip_occurrence(store, run, OutcomeKind.SKIPPED, MOVED)
     if old.state is JobState.ACTIVE:
         complete_if_idle(store, old)
+
+
+def _keep_definition(store: Store, old: Job, job: Job, nominal_ms: int) -> None:
+    """As in an edit, a due run gets no arguments that are meant for other times."""
+    source = old.recurrence
+    target = job.recurrence
+    assert source is not None
+    assert target is not None
+    if store.level < feature_levels.DUE_DEFINITIONS:
+        return
+    if nominal_ms in source.begun or not keeps_time(source.timetable, target.timetable, nominal_ms):
+        kept = source.begun.get(nominal_ms) or present_definition(old, store.level)
+        target.keep_definition(nominal_ms, kept)
+        store.recharge_job(job)
 
 
 def _times_passed_over(store: Store, job: Job, record: Recurrence) -> range:

@@ -236,3 +236,12 @@ async def test_commands_see_what_the_worker_sees(tmp_path, module):
     shown = await site.timeball(1, f"deploy apply {module} --prune")
     assert "removed" not in shown
     assert "tasks: 5 unchanged" in shown
+
+
+async def test_in_a_directory_a_schedule_stops_and_returns_when_the_worker_starts(tmp_path):
+    site = Site(tmp_path / "site", f"dir:{tmp_path / 'jobs'}")
+    for release, count in ((1, 0), (2, 1), (1, 0)):
+        await site.restart(release)
+        await site.stop()
+        listed = await site.timeball(release, "schedule list --json")
+        assert listed.count("It has stopped, because shop/crm.tasks no longer declares it") == count

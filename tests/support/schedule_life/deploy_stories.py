@@ -164,6 +164,7 @@ class Story:
             await self.wait(self.rng.randint(1, 3))
             if self.rng.random() < 0.3:  # an old worker restarts
                 await self.stop(region, old)
+                await asyncio.sleep(3)  # long enough for the new one to notice, as in the model
                 await self.start(region, old[0].release)
                 old = model.fleets[-1:]
                 await self.wait(1)

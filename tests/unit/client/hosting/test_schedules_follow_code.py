@@ -4,8 +4,10 @@
 """
 
 import asyncio
+import sys
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import pytest
 
@@ -184,6 +186,14 @@ async def test_worker_of_another_queue_keeps_it_from_an_old_worker_and_brings_it
     assert await shop.states() == {"b.bill": "active"}
 
 
+async def test_loaded_module_with_its_own_app_object_keeps_its_schedule(shop, monkeypatch):
+    _, bill = tasks = shop.release(module="billing")
+    monkeypatch.setitem(sys.modules, "billing", SimpleNamespace(bill=bill))
+    await shop.work(tasks, 0)
+    await shop.work(shop.release(None), 5)
+    assert await shop.states() == {"a.bill": "active"}
+
+
 async def test_app_with_another_default_queue_is_no_evidence(shop):
     await shop.work(shop.release("eu", app=App("shop", queue="eu")), 0)
     await shop.work(shop.release(None, app=App("shop", queue="us")), 5)
@@ -255,6 +265,37 @@ async def test_moved_task_runs_each_time_once_through_a_deploy_and_its_rollback(
             await before.__aexit__(None, None, None)
             await shop.cluster.advance(2 * MINUTE)
     assert shop.ran == list(zip("aabbbbaa", range(1, 9), strict=True))
+
+
+async def test_due_run_that_moves_keeps_its_arguments_if_the_times_change(shop):
+    cards = []
+
+    def release(queue, schedule, card):
+        async def bill(card: int):
+            cards.append(card)
+
+        task = App("shop").task(name="bill", queue=queue)(bill)
+        task.declare_schedule("bill", schedule, card)
+        return [task]
+
+    await shop.work(release("a", EACH_MINUTE, 1), 0.1)
+    await shop.cluster.advance(MINUTE)
+    await shop.work(release("b", Cron("0 0 1 6 *"), 2), 1)
+    assert cards == [1]
+
+
+async def test_schedule_moves_while_an_old_worker_still_drains(shop):
+    shop.takes_s = 900
+    old = HostedWorker(shop.api)
+    old.serve_tasks(shop.release("a"))
+    await old.__aenter__()
+    await shop.cluster.advance(MINUTE)
+    stopping = asyncio.create_task(old.stop(20 * MINUTE))
+    await shop.work(shop.release("b"), 3)
+    assert await shop.states() == {"b.bill": "active"}
+    await shop.cluster.advance(15 * MINUTE)
+    await stopping
+    assert shop.ran == [("a", 1)]
 
 
 async def test_two_versions_are_a_deploy_however_long_both_run(shop):
