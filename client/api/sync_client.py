@@ -379,6 +379,8 @@ class SyncClient:
     wait_for_reply = blocking(Client.wait_for_reply)
     send_or_start = blocking(Client.send_or_start)
     end_sleep = blocking(Client.end_sleep)
+    go_on = blocking(Client.go_on)
+    retry_parked = blocking(Client.retry_parked)
     continue_execution = blocking(Client.continue_execution)
     checkpoints = iterating(Client.checkpoints)
     unread_messages = iterating(Client.unread_messages)

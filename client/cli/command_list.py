@@ -25,6 +25,7 @@ SECTIONS = {
         "schedule": Listed("List, preview, pause and apply schedules.", "commands.schedules"),
         "workflow": Listed("Create, inspect and retry graphs of jobs.", "commands.workflows"),
         "dead": Listed("List, replay and purge failed executions.", "commands.dead_letters"),
+        "parked": Listed("List runs whose replay differs, and let them go on.", "commands.parked"),
         "bulk": Listed("Follow and stop actions on many jobs.", "commands.bulk"),
         "outbox": Listed("Inspect and retry jobs in your database's outbox.", "commands.outbox"),
         "store": Listed("Fetch large values, and clean up the object store.", "commands.store"),

@@ -1,6 +1,6 @@
 """The errors of durable calls.
 
-CheckpointMismatch       the stored checkpoints do not fit the code; retried
+CheckpointMismatch       the stored checkpoints do not fit the code; parks the run
 TransactionInDoubt       the database cannot say whether a transaction has committed; retried
 NonRetryable
 ├── CheckpointError      a durable call is misused, or the cluster has refused it
@@ -44,9 +44,9 @@ class CheckpointTypeError(CheckpointError, TypeError):
 class CheckpointMismatch(RetriedAnyway):
     """A checkpoint does not fit the code, as after a change of a type or of a loop's items.
 
-    The attempt is retried, because another worker may have code that fits. It fails even if the
-    handler catches this, and each later durable call, enqueue, message or stream item raises it
-    again. Only the error about a message of the wrong type can be handled.
+    The run is parked until code that fits is deployed, or an operator decides. It is parked even if
+    the handler catches this, and each later durable call, enqueue, message or stream item raises it
+    again. Only the error about a message of the wrong type can be handled, and else is retried.
 
     Attributes:
         stored: The stored call, in words, such as "step 'charge'".

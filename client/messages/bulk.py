@@ -6,10 +6,13 @@ from msgspec import Meta
 
 from timeball.client.messages.base import MAX_INDEX, Answer, Instant, QueueName, Request
 from timeball.client.messages.executions import UnfinishedFilterState
+from timeball.client.messages.parking import Difference
 
 # Released clients could not list an action of a further kind. That is one reason why an erase has
 # its own messages (decision 0054).
-BulkKind = Literal["cancel", "empty", "run_now", "retry", "move"]
+ListedBulkKind = Literal["cancel", "empty", "run_now", "retry", "move"]
+ParkedBulkKind = Literal["go_on", "retry_parked"]
+BulkKind = Literal[ListedBulkKind, ParkedBulkKind]
 """What a bulk action does. `empty` cancels all waiting executions of one queue."""
 BulkFilterState = Literal[UnfinishedFilterState, "dead"]
 BulkState = Literal["running", "finished", "stopped", "failed"]
@@ -47,13 +50,18 @@ class BulkFilter(Request, frozen=True, kw_only=True, omit_defaults=True):
 class BulkSelection(Request, frozen=True, kw_only=True, omit_defaults=True):
     """An action and the executions that it applies to. Only a move has `to_queue`.
 
-    Only a cancel has `force`, which skips or ends clean-ups.
+    Only a cancel has `force`, which skips or ends clean-ups. `go_on` and `retry_parked` may be
+    limited to one `difference`. The last three fields are as in `RetryParked`.
     """
 
     action: BulkKind
     filter: BulkFilter
     to_queue: QueueName | None = None
     force: bool = False
+    difference: Difference | None = None
+    from_checkpoint: Annotated[str, Meta(min_length=1, max_length=256)] | None = None
+    drop_messages: bool = False
+    keep_messages: bool = False
 
 
 class PreviewBulk(BulkSelection, frozen=True, kw_only=True):
@@ -102,7 +110,7 @@ class BulkAction(BulkCounts, frozen=True, kw_only=True):
     """
 
     bulk_id: str
-    action: BulkKind
+    action: ListedBulkKind
     # As a `BulkFilter`, it would make an older client reject a condition that a later release adds.
     filter: dict[str, Any]
     to_queue: str | None
@@ -113,6 +121,8 @@ class BulkAction(BulkCounts, frozen=True, kw_only=True):
     finished_at: str | None
     expected: int | None
     force: bool = False
+    of_parked: ParkedBulkKind | None = None
+    """What it does to parked runs. `action` is then "run_now"."""
 
 
 class BulkActionList(Answer, frozen=True, kw_only=True):

@@ -15,18 +15,19 @@ from timeball.client.messages.base import (
 from timeball.client.messages.jobs import Paused
 from timeball.client.messages.named_limits import LimitUses, LimitWait
 from timeball.client.messages.options import Reaction
+from timeball.client.messages.parking import Parked
 
-UnfinishedFilterState = Literal["unfinished", ActiveStateName, "suspended", "paused"]
+UnfinishedFilterState = Literal["unfinished", ActiveStateName, "suspended", "paused", "parked"]
 SearchState = Literal["any", "finished", EndedStateName, UnfinishedFilterState]
 """A state to search for. "finished" and "unfinished" each stand for the four that follow them.
 
 "suspended" selects those of the `scheduled` executions that have `waiting_for`, and "paused" those
-that have `paused`.
+that have `paused`. "parked" selects those that have `parked`.
 """
-ExecutionFilterState = Literal[ExecutionStateName, "suspended", "paused"]
+ExecutionFilterState = Literal[ExecutionStateName, "suspended", "paused", "parked"]
 """A state to list executions by."""
 # An older client cannot decode a further outcome or state. So a suspension is "released" with a
-# flag, and "suspended" and "paused" are only filters.
+# flag, and "suspended", "paused" and "parked" are only filters.
 OutcomeName = Literal[
     "open", "succeeded", "failed", "lease_expired", "timed_out", "released", "cancelled"
 ]
@@ -164,14 +165,18 @@ class ExecutionView(Answer, frozen=True):
 
     @property
     def shown_state(self) -> ExecutionFilterState:
-        """The `state`, or more precisely "paused" or "suspended"."""
+        """The `state`, or more precisely "paused", "parked" or "suspended"."""
         # A pause does not stop an attempt that has begun, so that one keeps its state.
         if self.paused and (self.waiting_for or self.state in ("scheduled", "retry")):
             return "paused"
+        if self.parked and self.state in ("scheduled", "retry"):
+            return "parked"
         return "suspended" if self.waiting_for else self.state
 
     pinned_to: str | None = None
     """The version that it runs on, as `APP@VERSION`, if it is pinned."""
+    parked: Parked | None = None
+    """Set while its replay differs from its checkpoints, also during a further try."""
 
     @property
     def progress(self) -> Any:

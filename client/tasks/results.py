@@ -78,7 +78,7 @@ T_co = TypeVar("T_co", covariant=True)
 J = TypeVar("J", bound=JobCreated)
 
 JobState = Literal[
-    "scheduled", "running", "retry", "suspended", "paused",
+    "scheduled", "running", "retry", "suspended", "paused", "parked",
     "succeeded", "dead", "cancelled", "skipped",
 ]  # fmt: skip
 

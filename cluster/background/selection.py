@@ -22,7 +22,7 @@ from timeball.cluster.state.apply.reactions import is_reaction
 from timeball.cluster.state.features.bulk import obstacles
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.queries import DeadFilter
-from timeball.cluster.state.schema.bulk import MOVE, RETRY, RUN_NOW, BulkRequest
+from timeball.cluster.state.schema.bulk import MOVE, OF_PARKED, RETRY, RUN_NOW, BulkRequest
 from timeball.cluster.wire.ids import has_state
 from timeball.cluster.wire.query import PagePosition
 
@@ -128,7 +128,7 @@ class Selection:
         # An ancestor of this dead child has handled its failure, or is about to.
         if match.handled:
             return obstacles.HANDLED
-        starts_work = self.request.kind in (RETRY, RUN_NOW, MOVE)
+        starts_work = self.request.kind in (RETRY, RUN_NOW, MOVE, *OF_PARKED)
         # Starting the job would use named limits that the API key was not given.
         if starts_work and not self.call.has_limits_of(match.execution.job.options):
             return obstacles.FOREIGN_LIMIT

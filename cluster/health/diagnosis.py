@@ -37,6 +37,8 @@ MAX_EXAMINED = 1_000
 """Of each list of a queue: its groups with equal needs, its lanes, its keys and its paused jobs."""
 _MAX_FOLLOWED = 200
 """The executions that are examined to explain the wait of one."""
+_LONG_TRY_MS = 70_000
+"""A parked run's try that lasts this long has got past its difference, and is in a slow step."""
 _MAX_HOLDERS = 10
 _SUBJECTS_SHOWN = 3
 _MAX_SUBJECT = 400
@@ -146,6 +148,7 @@ class Diagnosis:
             return []
         found = [*self._of_not_due(queue), *self._of_due(queue, Counter(ignored))]
         found += self._of_full(queue)
+        found += self._of_parked_runs(queue)
         if waiting := self._scheduler.planner.waiting.by_queue.get(queue):
             # Runs that the limit has just let through are overdue even with idle workers.
             if self._scheduler.ready.depth(queue) <= self._state.settings.catch_up_per_s:
@@ -173,6 +176,7 @@ class Diagnosis:
         is_due = execution.state is ExecutionState.SCHEDULED and execution.due_ms <= self._now_ms
         if is_due and not found and (delay := self._of_due_execution(execution)):
             found.append(delay)
+        found += self._of_parked(execution)
         return min(found, key=lambda one: one.rank, default=None)
 
     def trace(
@@ -461,6 +465,26 @@ class Diagnosis:
         for job in self._first(queue, self._state.paused_by_hand(queue)):
             if recurrence := job.recurrence:
                 yield Delay(Cause.SCHEDULE_PAUSED, self._now_ms - recurrence.paused_ms, str(job.id))
+
+    def _of_parked_runs(self, queue: str) -> Iterator[Delay]:
+        """Those that are not examined count too, because all have the same cause."""
+        parked = self._state.durable.parked.get(queue, {})
+        found = [x for one in islice(parked, MAX_EXAMINED) for x in self._of_parked(one)]
+        yield from found
+        if found and len(parked) > MAX_EXAMINED:
+            yield found[0]._replace(jobs=len(parked) - MAX_EXAMINED)
+
+    def _of_parked(self, execution: Execution) -> Iterator[Delay]:
+        if (parked := execution.parked) is None:
+            return
+        is_tried = execution.state is not ExecutionState.SCHEDULED
+        if is_tried and self._now_ms - execution.latest.claimed_ms > _LONG_TRY_MS:
+            return
+        # Only the calls are named. The message may quote a stored value.
+        subject = execution.job.options.task or f"job {execution.job.id}"
+        if parked.stored and parked.new:
+            subject += f": {parked.new} in place of {parked.stored}"
+        yield Delay(Cause.PARKED, max(self._now_ms - parked.since_ms, NOTICEABLE_MS), subject)
 
     @cached_property
     def _acquiring(self) -> dict[str, list[Execution]]:

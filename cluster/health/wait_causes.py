@@ -84,6 +84,11 @@ class Cause(enum.Enum):
         "critical",
     )
     NO_WORKER = ("No worker is claiming", "Start a worker for this queue", "critical")
+    PARKED = (
+        "Replays that differ have parked {jobs} ({subject})",
+        "Roll the deploy back, or decide on each difference that `timeball parked list` shows",
+        "critical",
+    )
     FULL_QUEUE_STALLED = (
         "Its work fills {subject}, and none of it ends",
         "Send what its started jobs wait for, cancel them, or raise the quota or the nodes' memory",

@@ -32,6 +32,7 @@ _REPLICATED: Final = {
         "Scheduled executions that wait for a sleep, a message or a child. Subtract them from the "
         "scheduled ones to get a backlog. One whose sleep is over also counts as ready"
     ),
+    "parked_executions": "Runs of durable tasks whose replay differs from their checkpoints",
     "leased_executions": "Executions currently leased to workers",
     "dead_executions": "Dead letters",
     "queue_bytes": "Size of the queue's unfinished jobs, schedules and running workflow steps",
@@ -99,6 +100,7 @@ class QueueMetrics(Collector):
         paused = configured is not None and configured.settings.state == PAUSED
         depths["scheduled_executions"][label] += counts.scheduled
         depths["suspended_executions"][label] += counts.suspended
+        depths["parked_executions"][label] += len(self._state.durable.parked.get(name, ()))
         depths["leased_executions"][label] += counts.leased
         depths["dead_executions"][label] += counts.dead
         depths["queue_bytes"][label] += self._state.memory.of_queue(name, counts).size

@@ -14,7 +14,7 @@ from timeball.client.cli.options import flag
 from timeball.client.messages import ENDED, ExecutionCancelResult, ExecutionDue
 from timeball.client.runtime.logs import printable
 
-_optional_id = click.argument("given", metavar="[ID]", required=False)
+optional_id = click.argument("given", metavar="[ID]", required=False)
 
 
 @click.command()
@@ -36,7 +36,7 @@ def _format_cancel(result: ExecutionCancelResult) -> str:
 
 
 @click.command(name="run-now")
-@_optional_id
+@optional_id
 @bulk.bulk_options
 @with_client
 def run_now(
@@ -46,7 +46,7 @@ def run_now(
     if given is None:
         bulk.run_bulk(cli, "run_now", filters, flags)
         return
-    _reject_filters(filters, flags)
+    reject_filters(filters, flags)
     # `run_now` returns True for a job that was already due too, so only this read can tell.
     before = cli.call(lambda client: client.execution(given, consistency="strong"))
     is_due = cli.call(lambda client: client.run_now(given))
@@ -65,7 +65,7 @@ def run_now(
 
 
 @click.command()
-@_optional_id
+@optional_id
 @bulk.retry_options
 @with_client
 def retry(cli: CliContext, /, given: str | None, filters: dict[str, Any], flags: set[str]) -> None:
@@ -73,14 +73,15 @@ def retry(cli: CliContext, /, given: str | None, filters: dict[str, Any], flags:
     if given is None:
         bulk.run_bulk(cli, "retry", filters, flags)
         return
-    _reject_filters(filters, flags)
+    reject_filters(filters, flags)
     cli.run(
         lambda client: client.retry_execution(given),
         lambda result: f"execution {result.execution_id} is retried",
     )
 
 
-def _reject_filters(filters: dict[str, Any], flags: set[str]) -> None:
+def reject_filters(filters: dict[str, Any], flags: set[str]) -> None:
+    """Refuse the options of a bulk action in a command that was given an ID."""
     # Ignoring --dry-run would make a real change. The other flags are harmless for one job.
     if filters or "dry_run" in flags:
         raise click.UsageError("ID cannot be combined with filters or --dry-run")

@@ -28,6 +28,8 @@ _VERBS: dict[BulkKind, tuple[str, str]] = {
     "run_now": ("Run", "made due"),
     "retry": ("Retry", "retried"),
     "move": ("Move", "moved"),
+    "go_on": ("Accept the differences of", "let go on"),
+    "retry_parked": ("Discard checkpoints of, and retry,", "retried"),
 }
 
 
@@ -65,16 +67,15 @@ def run_bulk(
     filters: dict[str, Any],
     flags: set[str],
     to_queue: str | None = None,
-    *,
-    force: bool = False,
+    **options: Any,
 ) -> None:
-    """Show what an action matches, ask, start it and follow it to its end."""
+    """Show what an action matches, ask, start it with `options`, and follow it to its end."""
     if not filters:
         raise click.UsageError("select the executions with a filter, such as --queue or --task")
     # `with_client` does not look inside a group of options.
     require_utf8(filters)
     preview = cli.call(
-        lambda client: client.preview_bulk(action, to_queue=to_queue, force=force, **filters)
+        lambda client: client.preview_bulk(action, to_queue=to_queue, **options, **filters)
     )
     # The cause may be a task's name without its app's prefix, which matches nothing.
     if not preview.matched:
@@ -94,7 +95,7 @@ def run_bulk(
         click.confirm(f"{verb} {preview.changed} executions{where}?", abort=True, err=True)
     started = cli.call(
         lambda client: client.start_bulk(
-            action, to_queue=to_queue, force=force, expected=preview.matched, **filters
+            action, to_queue=to_queue, expected=preview.matched, **options, **filters
         )
     )
     if "no_wait" in flags:
@@ -131,7 +132,7 @@ def _progress(action: BulkAction) -> str:
 
 
 def _outcome(action: BulkAction) -> str:
-    return _report(action, _VERBS[action.action][1])
+    return _report(action, _VERBS[action.of_parked or action.action][1])
 
 
 def _report(counts: BulkCounts, done: str) -> str:
@@ -145,7 +146,7 @@ def _report(counts: BulkCounts, done: str) -> str:
 def _details(action: BulkAction) -> str:
     head = output.key_values(
         ("bulk action", action.bulk_id),
-        ("action", action.action),
+        ("action", action.of_parked or action.action),
         ("filter", action.filter),
         ("to queue", action.to_queue),
         ("state", action.state),
@@ -182,7 +183,8 @@ def empty(cli: CliContext, /, name: str, flags: set[str]) -> None:
 def bulk() -> None:
     """Follow and stop bulk actions.
 
-    `job cancel`, `job run-now`, `job retry`, `job move` and `queue empty` start them.
+    `job cancel`, `job run-now`, `job retry`, `job move`, `queue empty`, `parked go-on` and
+    `parked retry` start them.
     """
 
 
@@ -197,7 +199,7 @@ def list_actions(cli: CliContext, /, **read_options: Any) -> None:
 def _table(one: BulkAction) -> output.Row:
     return {
         "id": one.bulk_id,
-        "action": f"move to {one.to_queue}" if one.to_queue else one.action,
+        "action": f"move to {one.to_queue}" if one.to_queue else one.of_parked or one.action,
         "filter": one.filter,
         "state": one.state,
         "matched": _progress(one),

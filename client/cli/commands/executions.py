@@ -145,6 +145,7 @@ def executions_table(view: ExecutionView) -> output.Row:
         "due": _due_at(view),
         "attempts": f"{attempts_begun(view)}/{view.max_attempts}",
         "reason": view.reason
+        or (view.parked and view.parked.message)
         or "; ".join(wait.text for wait in view.waiting_for_limits)
         or describe_waits(view.waiting_for)
         or running_progress(view)
@@ -161,7 +162,8 @@ def _format_details(view: ExecutionView, payload: Any, reason: WaitReason | None
         *describe_payload(payload),
         ("state", _state(view)),
         ("why it waits", reason and reason.advice),
-        ("waiting for", describe_waits(view.waiting_for)),
+        *_describe_parked(view),
+        ("waiting for", None if view.parked else describe_waits(view.waiting_for)),
         *(("held back", wait.text) for wait in view.waiting_for_limits),
         ("paused since", view.paused and view.paused.since_at),
         ("pause reason", view.paused and view.paused.reason),
@@ -204,6 +206,18 @@ def _format_details(view: ExecutionView, payload: Any, reason: WaitReason | None
         optional=("token", "claimed", "finished"),
     )
     return "\n\n".join([head, attempts, *_describe_dropped(view), *_backtrace(view)])
+
+
+def _describe_parked(view: ExecutionView) -> list[tuple[str, str | None]]:
+    if (parked := view.parked) is None:
+        return []
+    return [
+        ("parked since", parked.since_at),
+        ("stored call", parked.stored),
+        ("new call", parked.new),
+        ("difference", parked.difference),
+        ("parked because", parked.message),
+    ]
 
 
 def _backtrace(view: ExecutionView) -> list[str]:

@@ -53,12 +53,17 @@ class CleanupPoint:
     That is the first call that the cancellation has interrupted, or that has not been made before.
     A call in a `finally` block goes ahead: the task was cleaning up when the cancellation came. If
     it is a wait that the cancellation has interrupted, it begins again under another name.
+    A new call that comes before stored ones is no such point: it parks the run, as in any replay.
     Each replay finds this point again. The fact `$cleanup` separates the calls before it from the
     clean-up's own.
     """
 
     def __init__(
-        self, context: ExecutionContext, table: CheckpointTable, clock: Callable[[], float]
+        self,
+        context: ExecutionContext,
+        table: CheckpointTable,
+        clock: Callable[[], float],
+        on_begin: Callable[[], None],
     ) -> None:
         self.is_due = context.cleaning_up
         self.has_begun = False
@@ -67,6 +72,7 @@ class CleanupPoint:
         self._table = table
         self._allowed: set[str] = set()
         self._clock = clock
+        self._on_begin = on_begin
         self._called_s = clock()
         # Calls after `$cleanup` are those of an earlier try of the clean-up,
         # which come after the cancellation.
@@ -83,6 +89,7 @@ class CleanupPoint:
         """Record that the cancellation is raised."""
         self.has_begun = True
         self.unmade.clear()
+        self._on_begin()
         # The fact is stored before the clean-up's first call, where a later replay finds it.
         self._table.add_value_fact(CLEANUP_CHECKPOINT, True)
 

@@ -198,13 +198,20 @@ def _notable_delays(queue: str, diagnosis: Diagnosis) -> list[Delay]:
     # `_check_pause` reports the cluster's pause once, in place of a finding for every queue.
     delays = [x for x in diagnosis.of_queue(queue) if x.cause is not Cause.CLUSTER_PAUSED]
     # A fault that has no count of jobs is not ordinary queueing, however short it is.
-    return [x for x in delays if x.waited_ms >= LONG_WAIT_MS or (x.is_stuck and not x.jobs)]
+    # Neither is a parked run.
+    return [
+        x
+        for x in delays
+        if x.waited_ms >= LONG_WAIT_MS or (x.is_stuck and not x.jobs) or x.cause is Cause.PARKED
+    ]
 
 
 def _of_delay(call: ApiCall, queue: str, delay: Delay) -> Finding:
     state = "is behind" if delay.is_backlog else "has jobs that are held back"
     if delay.is_stuck or delay.cause is Cause.QUEUE_PAUSED:
         state = "is stuck" if delay.is_stuck else "is paused"
+    if delay.cause is Cause.PARKED:
+        state = "has parked runs"
     detail = f"{delay.describe(call.may_use_limit)}. {extent_and_remedy(delay)}"
     # A key may see a queue without having been given the named limit that holds it back.
     shows_limit = delay.limit and call.may_use_limit(delay.limit)

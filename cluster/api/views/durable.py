@@ -286,6 +286,19 @@ def pause_of(table: ExecutionTable) -> messages.Paused | None:
     return messages.Paused(render_timestamp(pause.since_ms), pause.reason)
 
 
+def parked_view(table: ExecutionTable) -> messages.Parked | None:
+    """Render why an execution is parked, if it is."""
+    if (parked := table.parked) is None:
+        return None
+    return messages.Parked(
+        since_at=render_timestamp(parked.since_ms),
+        message=parked.message or "The cluster had no memory for the details. See the worker's log",
+        stored=parked.stored,
+        new=parked.new,
+        difference=parked.difference or None,
+    )
+
+
 def parent_id(caller: Caller, table: ExecutionTable) -> str | None:
     """Return the id of the execution that called this one, if one did."""
     parent = table.parent

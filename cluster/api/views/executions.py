@@ -23,6 +23,7 @@ from timeball.cluster.api.views.durable import (
     continued_from,
     delivered_table,
     parent_id,
+    parked_view,
     pause_of,
     stream_lengths,
     waits_of,
@@ -34,6 +35,7 @@ from timeball.cluster.http.messages import Format
 from timeball.cluster.state.indexes.deadlines import deadline_of
 from timeball.cluster.state.indexes.identities import Identities
 from timeball.cluster.state.model.batches import batch_size
+from timeball.cluster.state.model.durable import parked_bytes
 from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.previous_success import previous_success_of
 from timeball.cluster.state.model.records import (
@@ -165,6 +167,7 @@ def execution_view(
         pinned_to=execution.version or None,
         deadline_at=render_optional(deadline_of(execution)),
         paused=None if table is None else pause_of(table),
+        parked=None if table is None else parked_view(table),
     )
 
 
@@ -323,5 +326,6 @@ def rendered_size(execution: Execution) -> int:
     rest = sum(_ATTEMPT_BYTES + len(one.progress) + len(one.output) for one in attempts)
     table = execution.table
     waits = 0 if table is None else _ATTEMPT_BYTES * len(table.waiting_for) + table.warning_bytes
+    waits += 0 if execution.parked is None else parked_bytes(execution.parked)
     names = 0 if table is None else sum(map(len, stream_lengths(table) or ()))
     return len(execution.result) + texts + rest + waits + names

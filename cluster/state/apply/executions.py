@@ -149,6 +149,8 @@ def reschedule(store: Store, execution: Execution, event: TransitionEvent, due_m
             skip_as_expired(store, execution, event)
             return
         due_ms = expires_ms(execution)
+    if execution.table is not None and event is TransitionEvent.FAIL:
+        tables.end_parking(store, execution)
     counts = store.queues[execution.job.queue]
     _leave(store, execution, counts)
     move(execution, event, _SCHEDULED)
@@ -191,6 +193,7 @@ def finish(
     counts = store.queues[job.queue]
     if execution.table is not None:  # it may be paused, or have unread messages
         tables.end_pause(store, execution)
+        tables.end_parking(store, execution)
         if target is _SUCCEEDED:
             successors.leave_unread(store, execution)
     if store.deadlines.times:

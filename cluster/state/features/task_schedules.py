@@ -93,6 +93,7 @@ def _move(store: Store, job: Job, item: Redefinition, options: Options) -> None:
         # A debt is what a run has stored beyond the limit of the old queue.
         store.durable.clear_debt(run)
         store.durable.discard_paused(run)
+        store.durable.discard_parked(run)
     store.unplan(job)
     if not job.recurrence.ended:
         store.recurring.count(job, -1)
@@ -109,6 +110,7 @@ def _move(store: Store, job: Job, item: Redefinition, options: Options) -> None:
     store.recharge_job(job)
     for run in live:
         store.durable.add_paused(run)
+        store.durable.add_parked(run)
     if not source.jobs:
         del store.queues[source.name]
         store.queue_names.remove(source.name)

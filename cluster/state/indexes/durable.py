@@ -68,6 +68,8 @@ class DurableIndex:
         """The pinned executions by version and queue. No value is empty."""
         self.paused: dict[str, dict[Execution, None]] = {}
         """By queue. No value is empty."""
+        self.parked: dict[str, dict[Execution, None]] = {}
+        """By queue. No value is empty."""
         self.waiters: dict[int, set[Execution]] = {}
         """By job id, the executions that wait for it. Some may have dropped that wait."""
         self._awaited: dict[Execution, set[int]] = {}
@@ -90,6 +92,18 @@ class DurableIndex:
             if not listed:
                 del self.paused[execution.job.queue]
 
+    def add_parked(self, execution: Execution) -> None:
+        """List an execution under its queue, if it is parked."""
+        if execution.parked is not None:
+            self.parked.setdefault(execution.job.queue, {})[execution] = None
+
+    def discard_parked(self, execution: Execution) -> None:
+        """Undo `add_parked`."""
+        if (listed := self.parked.get(execution.job.queue)) is not None:
+            listed.pop(execution, None)
+            if not listed:
+                del self.parked[execution.job.queue]
+
     def add(self, execution: Execution) -> None:
         """Add an unfinished execution that was loaded with its table."""
         table = execution.table
@@ -104,6 +118,7 @@ class DurableIndex:
         if table.cleanup is not None:
             self.cleaning_up[execution] = None
         self.add_paused(execution)
+        self.add_parked(execution)
         if table.holds_key:
             self.keys.add(execution)
         if table.activity is Activity.RETURNING:

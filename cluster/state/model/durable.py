@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Collection, Iterable
+from itertools import dropwhile
 from typing import Final
 
 from msgspec.structs import astuple, replace
@@ -29,6 +30,7 @@ from timeball.cluster.state.schema.durable import (
     Cleanup,
     Message,
     Parent,
+    Parked,
     Pause,
     Pin,
     SentRequest,
@@ -56,6 +58,7 @@ _LEVEL_10_FIELDS = 20
 _LEVEL_12_FIELDS = 21
 _LEVEL_13_FIELDS: Final = 23
 _LEVEL_14_FIELDS: Final = 26
+_LEVEL_16_FIELDS: Final = 31
 _LEVEL_7_CHECKPOINT_FIELDS: Final = 12
 _PENDING: Final = CheckpointStatus.PENDING
 
@@ -164,6 +167,7 @@ class ExecutionTable:
         """The last resort has allowed its follow-ups."""
         self.replay_scope: Scope = ()
         """Set if its parent was replayed while it was stopping: the queues of that replay."""
+        self.parked: Parked | None = None
 
     def stored(self) -> TableRecord:
         """Return the stored form. Later changes do not affect it."""
@@ -199,6 +203,7 @@ class ExecutionTable:
             self.is_let_through,
             self.may_exceed_quotas,
             self.replay_scope,
+            self.parked,
         )
 
     def stored_fields(self) -> tuple[object, ...]:
@@ -212,8 +217,12 @@ class ExecutionTable:
         messages = [one if one.by_key else astuple(one)[:-1] for one in messages]
         checkpoints = [_stored_checkpoint(one) for one in checkpoints]
         fields = (generation, checkpoints, messages, *rest)
+        if any(fields[_LEVEL_16_FIELDS:]):
+            return fields
         if any(fields[_LEVEL_13_FIELDS:]):
-            return fields if any(fields[_LEVEL_14_FIELDS:]) else fields[:_LEVEL_14_FIELDS]
+            return fields[
+                : _LEVEL_16_FIELDS if any(fields[_LEVEL_14_FIELDS:]) else _LEVEL_14_FIELDS
+            ]
         if self.activity or self.continues:
             return fields[:_LEVEL_13_FIELDS]
         if self.streams is not None:
@@ -259,6 +268,7 @@ class ExecutionTable:
         table.is_let_through = record.is_let_through
         table.may_exceed_quotas = record.may_exceed_quotas
         table.replay_scope = record.replay_scope
+        table.parked = record.parked
         return table
 
     def rewind(self, now_ms: int) -> None:
@@ -270,6 +280,8 @@ class ExecutionTable:
             self.cleanup = replace(self.cleanup, cancelled_ms=now_ms)
         if self.pause is not None and self.pause.since_ms > now_ms:
             self.pause = replace(self.pause, since_ms=now_ms)
+        if self.parked is not None and self.parked.since_ms > now_ms:
+            self.parked = replace(self.parked, since_ms=now_ms)
         self.deadline_from_ms = min(self.deadline_from_ms, now_ms)
         self.expiry_from_ms = min(self.expiry_from_ms, now_ms)
 
@@ -281,6 +293,8 @@ class ExecutionTable:
         if self.pin is not None:
             texts += _PIN_BYTES
         texts += 0 if self.pause is None else warning_bytes(self.pause.reason)
+        if self.parked is not None:
+            texts += parked_bytes(self.parked)
         return TABLE_BYTES + records + self.checkpoint_bytes + self.mailbox_bytes + texts
 
     @property
@@ -458,6 +472,17 @@ class ExecutionTable:
         self._fill(list(self.checkpoints.values()), left, past_ids)
         return taken
 
+    def message_after_step(self, first: str) -> tuple[str, str] | None:
+        """From this checkpoint on, return a received message's name, and the step before it."""
+        step = ""
+        for one in dropwhile(lambda one: one.name != first, self.checkpoints.values()):
+            if one.message_id and step:
+                return one.message, step
+            is_wait = one.kind in (CheckpointKind.RECEIVE, CheckpointKind.SLEEP)
+            if not (is_wait or one.name.startswith(OWN_PREFIX)):
+                step = one.name
+        return None
+
     def drop(self, names: set[str], drop_messages: bool = False) -> None:
         """Remove checkpoints. The messages that they received return to the mailbox's front.
 
@@ -557,6 +582,12 @@ def request_bytes(request: SentRequest) -> int:
     """Return what a sent request is charged for, with the copy of its reply."""
     texts = request.message_id + "".join(request.scope)
     return _AWAITED_BYTES + _text_bytes(texts) + len(request.value)
+
+
+def parked_bytes(parked: Parked) -> int:
+    """Return what the reason of a parked run is charged for, with its place in the index."""
+    texts = parked.difference + parked.stored + parked.new + parked.message
+    return RECORD_BYTES + _text_bytes(texts)
 
 
 def warning_bytes(text: str) -> int:

@@ -35,6 +35,7 @@ from timeball.cluster.state.schema.definitions import (
 )
 from timeball.cluster.state.schema.durable import (
     Activity,
+    Parked,
     TableRecord,  # noqa: F401 — named by a layout
 )
 from timeball.cluster.state.schema.layouts import layout, slots
@@ -319,6 +320,12 @@ class Execution:
         """Whether it may get no further lease. It may still have one."""
         table = self.table
         return table is not None and table.pause is not None
+
+    @property
+    def parked(self) -> Parked | None:
+        """Why its replay differs from its checkpoints, until a try gets past that."""
+        table = self.table
+        return None if table is None else table.parked
 
     @property
     def missed_deadline(self) -> bool:

@@ -10,6 +10,8 @@ from timeball.cluster.state.schema.bounds import MAX_QUEUE_CHARS
 
 KINDS: Final = ("cancel", "empty", "run_now", "retry", "move", "force_cancel")
 CANCEL, EMPTY, RUN_NOW, RETRY, MOVE, FORCE_CANCEL = KINDS  # the last skips clean-ups; level 10
+OF_PARKED: Final = ("go_on", "retry_parked", "wake_parked")  # level 23
+GO_ON, RETRY_PARKED, WAKE_PARKED = OF_PARKED  # the last is the leader's own, for one execution
 STATES = ("running", "finished", "stopped", "failed")
 RUNNING, FINISHED, STOPPED, FAILED = STATES
 
@@ -30,6 +32,17 @@ _WITH_VALUES: Final = (
 """The conditions of a filter that may hold personal data."""
 
 
+class Remedy(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The arguments of an action on parked runs."""
+
+    difference: str = ""
+    """If it is not empty, runs that are parked for another difference are left alone."""
+    from_checkpoint: str = ""
+    drop_messages: bool = False
+    keep_messages: bool = False
+    """With neither, a run is left alone if an old message could answer a step that runs again."""
+
+
 class BulkRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What to do, to which executions, and for whom."""
 
@@ -48,6 +61,7 @@ class BulkRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The queue patterns of the API key; empty if it may use every queue."""
     expected: int = -1
     """How many matches the client has previewed; -1 if it has not."""
+    remedy: Remedy | None = None  # feature level 23
 
     def masked(self) -> BulkRequest:
         """Return it without the values in its filter."""
@@ -64,7 +78,7 @@ class BulkRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def is_valid(self) -> bool:
         """Check the limits."""
         return (
-            self.kind in KINDS
+            self.kind in (KINDS if self.remedy is None else (GO_ON, RETRY_PARKED))
             and len(self.filter) <= MAX_FILTER_CHARS
             and max(len(self.queue), len(self.to_queue)) <= MAX_QUEUE_CHARS
             and bool(self.to_queue) is (self.kind == MOVE)
@@ -91,3 +105,9 @@ class BulkAction(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Counts by reason, sorted."""
     detail: str = ""
     """What it waits for, or why it failed or was stopped."""
+
+    def stored(self) -> BulkAction:
+        """Return it for a snapshot. Without a remedy, it has the bytes of feature level 22."""
+        if self.request.remedy is not None:
+            return self
+        return msgspec.structs.replace(self, request=msgspec.structs.astuple(self.request)[:-1])

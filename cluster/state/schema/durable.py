@@ -52,6 +52,8 @@ scheduled like any other, so it needs a due time. Waking it moves that time to t
 """
 RESTART_NAME: Final = "$restart"
 """The checkpoint that holds the value with which an execution restarted."""
+ACCEPTED_PREFIX: Final = "$accepted-"
+"""Followed by a difference, it names the checkpoint that lets a parked run go on."""
 
 
 def max_table_bytes(level: int) -> int:
@@ -244,6 +246,19 @@ class Pause(msgspec.Struct, frozen=True, array_like=True, gc=False):
     reason: str
 
 
+class Parked(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Why a run is parked, as its worker has reported it; see `apply.durable.parking`."""
+
+    difference: str
+    """Identifies what differs. Only workers interpret it. "" if the run cannot go on."""
+    stored: str = ""
+    new: str = ""
+    """The stored call, and what the task does in its place, in words."""
+    message: str = ""
+    since_ms: int = 0
+    """Set by the state."""
+
+
 class Activity(enum.IntEnum):
     """Whether the task of a lease does any work; see `apply.durable.idle`."""
 
@@ -313,6 +328,8 @@ class TableRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_let_through: bool = False  # the leader has given it room, because its full queue had stalled
     may_exceed_quotas: bool = False  # the same for its follow-ups
     replay_scope: tuple[str, ...] = ()  # its parent was replayed while it was still stopping
+    # Feature level 23:
+    parked: Parked | None = None
 
 
 class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -376,6 +393,7 @@ class Suspension(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     - waits until one of the checkpoints `waiting_for` is settled;
     - or, if none is named, removes the checkpoints in `drop`, and waits for `delay_ms` (a snooze);
+    - or, with `parked`, waits for a backoff that the state chooses;
     - or, with `cleaned_up`, ends as cancelled.
 
     With `restart` (MessagePack), it first drops all its checkpoints and stores that value as
@@ -394,6 +412,7 @@ class Suspension(msgspec.Struct, frozen=True, array_like=True, gc=False):
     cleaned_up: bool = False
     unstarted: bool = False  # feature level 14
     """The worker postpones the lease without having called its handler."""
+    parked: Parked | None = None  # feature level 23
 
 
 class Annotation(msgspec.Struct, frozen=True, array_like=True, gc=False):

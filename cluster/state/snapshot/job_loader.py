@@ -291,6 +291,7 @@ def is_valid_table(execution: Execution, record: TableRecord) -> bool:
         and (execution.state in _HELD or not record.activity)
         and (execution.cancel_requested or record.cleanup is None)
         and not (record.pause and (execution.cancel_requested or execution.state in TERMINAL))
+        and not (record.parked and execution.state in TERMINAL)
         and (record.debt == 0 if execution.state in TERMINAL else record.debt >= 0)
     ):
         return False

@@ -88,7 +88,7 @@ def prepare(
 ) -> None:
     """Update the tables of a replayed execution and of the dead children that it needs."""
     if from_checkpoint:
-        _drop_from(store, execution, from_checkpoint, drop_messages)
+        drop_from(store, execution, from_checkpoint, drop_messages)
     replayed = [execution]
     while replayed:
         parent = replayed.pop()
@@ -119,7 +119,8 @@ def accept_result(store: Store, call: Parent, child_id: int, result: bytes) -> N
         store.recharge(parent)
 
 
-def _drop_from(store: Store, execution: Execution, name: str, drop_messages: bool) -> None:
+def drop_from(store: Store, execution: Execution, name: str, drop_messages: bool) -> None:
+    """Discard a checkpoint and all later ones, so that their steps run again."""
     table = table_of(store, execution)
     dropped = set(dropwhile(lambda other: other != name, table.checkpoints))
     unwanted = [job_id for call, job_id in table.children.items() if call in dropped]

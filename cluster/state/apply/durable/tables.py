@@ -165,6 +165,15 @@ def end_pause(store: Store, execution: Execution) -> None:
         store.touched.append(execution)
 
 
+def end_parking(store: Store, execution: Execution) -> None:
+    """Record that an execution is no longer parked, if it was."""
+    table = execution.table
+    if table is not None and table.parked is not None:
+        table.parked = None
+        store.durable.discard_parked(execution)
+        store.recharge(execution)
+
+
 # --- progress and warnings that a report adds to its outcome -----------------------------------
 
 

@@ -182,6 +182,8 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
     if item.kind is CheckpointKind.VALUE and (reply := reply_in(item.message)):
         announce(store, execution, reply[1])
         reply_copies.copy_reply(store, execution, reply[1])
+    if table.parked is not None and not item.name.startswith(durable.OWN_PREFIX):
+        tables.end_parking(store, execution)
     remaining_ms = checkpoint.remaining_ms(store.log_time_ms)
     suspend = backpressure.should_suspend(store, execution, size) or _is_about_to_clean_up(
         execution

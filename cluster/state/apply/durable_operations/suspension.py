@@ -17,6 +17,7 @@ from timeball.cluster.state.apply.durable import (
     backpressure,
     deadlocks,
     overdraft,
+    parking,
     pins,
     reply_copies,
     tables,
@@ -39,6 +40,7 @@ from timeball.cluster.state.schema.durable import (
     Checkpoint,
     CheckpointKind,
     CheckpointStatus,
+    Parked,
     Suspension,
 )
 from timeball.cluster.state.schema.operations import EndSleep, Suspend
@@ -81,9 +83,25 @@ def _suspend(store: Store, item: Suspension) -> ItemResult:
         cancellation.resume_or_end(store, execution, TransitionEvent.SUSPEND)
     elif item.cleaned_up and execution.cleans_up:
         finish_cancelled(store, execution, TransitionEvent.SUSPEND)
+    elif item.parked is not None and store.level >= feature_levels.PARKING:
+        _park(store, execution, item.parked)
     else:
+        if not item.unstarted:
+            tables.end_parking(store, execution)
         _wait(store, execution, item)
     return verdict
+
+
+def _park(store: Store, execution: Execution, parked: Parked) -> None:
+    """Like a snooze, but the try has done nothing: its items are not kept, and it is no start."""
+    due_ms = parking.park(store, execution, parked)
+    table = tables.table_of(store, execution)
+    table.has_suspended = True
+    table.continues = True
+    reschedule(store, execution, TransitionEvent.SUSPEND, due_ms)
+    if table.parked is not None and execution.state not in TERMINAL:
+        tables.begin_suspension(store, execution, ())
+    shed_details(store, execution)
 
 
 def _wait(store: Store, execution: Execution, item: Suspension) -> None:

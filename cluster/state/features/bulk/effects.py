@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.apply import budget, cancellation
+from timeball.cluster.state.apply.durable import parking, replays
 from timeball.cluster.state.apply.durable.tables import start_deadline, wake
 from timeball.cluster.state.apply.job_updates import update_job
 from timeball.cluster.state.apply.jobs import cancel_job
@@ -14,6 +15,7 @@ from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.timetables import first_in_line
+from timeball.cluster.state.schema import bulk
 from timeball.cluster.state.schema.feature_levels import DEBOUNCED_RUN_NOW
 from timeball.cluster.state.schema.operations import Change, ReplayArchived, UpdateJob
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
@@ -69,6 +71,21 @@ def run_now(store: Store, execution: Execution, why: str) -> str:
     return ""
 
 
+def on_parked(store: Store, execution: Execution, kind: str, remedy: bulk.Remedy) -> str:
+    """Let a parked run go on, retry it from a checkpoint, or end its backoff."""
+    if kind == bulk.WAKE_PARKED:
+        wake(store, execution)
+        return ""
+    if kind == bulk.GO_ON:
+        parking.go_on(store, execution)
+    elif replays.has_checkpoint(store, execution, remedy.from_checkpoint):
+        parking.retry_from(store, execution, remedy)
+    else:  # it would discard a child in a queue that the API key may not use
+        return obstacles.NO_CHECKPOINT
+    store.events.of_job(execution.job, EventKind.JOB_UPDATED, kind)
+    return ""
+
+
 def move(store: Store, execution: Execution, queue: str, why: str) -> str:
     """Move a waiting one-shot job to a queue that has room. It keeps its id and its due time."""
     job = execution.job
@@ -104,12 +121,14 @@ def move(store: Store, execution: Execution, queue: str, why: str) -> str:
     store.events.of_job(job, EventKind.JOB_UPDATED, why)
     store.durable.discard_pinned(execution)
     store.durable.discard_paused(execution)
+    store.durable.discard_parked(execution)
     store.key_costs.discard(execution)
     job.queue = target.name
     store.charge_key(execution, target)
     if execution.suspended:
         store.durable.add_awaiting(execution)
     store.durable.add_paused(execution)
+    store.durable.add_parked(execution)
     store.durable.add_pinned(execution)
     store.events.of_job(job, EventKind.JOB_UPDATED, why)
     store.touched.append(execution)

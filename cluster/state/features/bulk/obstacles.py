@@ -16,11 +16,15 @@ from timeball.cluster.state.schema.bulk import (
     CANCEL,
     EMPTY,
     FORCE_CANCEL,
+    GO_ON,
     MOVE,
     RETRY,
     RUN_NOW,
+    WAKE_PARKED,
     BulkRequest,
+    Remedy,
 )
+from timeball.cluster.state.schema.durable import MAX_CHECKPOINTS
 
 RUNNING: Final = "running"
 SCHEDULE: Final = "schedule"
@@ -40,6 +44,11 @@ CLEANING_UP: Final = "cleaning_up"
 HANDLED: Final = "handled_by_parent"
 FOREIGN_LIMIT: Final = "foreign_limit"
 REACTION: Final = "reaction"
+NOT_PARKED: Final = "not_parked"
+OTHER_DIFFERENCE: Final = "other_difference"
+CANNOT_GO_ON: Final = "cannot_go_on"
+NO_CHECKPOINT: Final = "no_checkpoint"
+HAS_MESSAGES: Final = "has_messages"
 
 
 def obstacle(
@@ -54,6 +63,8 @@ def obstacle(
         return _to_retry(execution, now_ms, workflows)
     if execution.state in TERMINAL:
         return STATE_CHANGED
+    if request.remedy is not None:
+        return _of_parked(execution, request.kind, request.remedy)
     if execution.state is not ExecutionState.SCHEDULED and not request.stops_running:
         return RUNNING
     if execution.table is not None and execution.table.cleanup is not None:
@@ -75,6 +86,29 @@ def obstacle(
     if request.kind == RUN_NOW and waits and execution.due_ms > now_ms:
         return SUSPENDED  # it would only suspend again
     return ALREADY_DONE if request.kind == RUN_NOW and execution.due_ms <= now_ms else ""
+
+
+def _of_parked(execution: Execution, kind: str, remedy: Remedy) -> str:
+    table = execution.table
+    if table is None or table.parked is None:
+        return NOT_PARKED
+    if remedy.difference not in ("", table.parked.difference):
+        return OTHER_DIFFERENCE
+    if kind == GO_ON:  # also during a try, which then is repeated at once
+        has_room = len(table.checkpoints) < MAX_CHECKPOINTS
+        return "" if table.parked.difference and has_room else CANNOT_GO_ON
+    if execution.state is not ExecutionState.SCHEDULED:
+        return RUNNING
+    if kind == WAKE_PARKED:
+        return PAUSED if execution.is_paused else ""
+    if execution.cancel_requested:
+        return CLEANING_UP
+    if remedy.from_checkpoint not in table.checkpoints:
+        return NO_CHECKPOINT
+    has_chosen = remedy.drop_messages or remedy.keep_messages
+    return (
+        "" if has_chosen or not table.message_after_step(remedy.from_checkpoint) else HAS_MESSAGES
+    )
 
 
 def _is_upcoming_run(execution: Execution, now_ms: int) -> bool:

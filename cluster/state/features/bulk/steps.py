@@ -116,6 +116,8 @@ def _apply(store: Store, action: BulkAction, job_id: int, nominal_ms: int, why: 
         return effects.move(store, execution, request.to_queue, why)
     if request.kind == bulk.RUN_NOW:
         return effects.run_now(store, execution, why)
+    if request.remedy is not None:
+        return effects.on_parked(store, execution, request.kind, request.remedy)
     effects.cancel(store, execution, why, force=request.kind == bulk.FORCE_CANCEL)
     return "" if execution.state is ExecutionState.CANCELLED else _ASKED_TO_STOP
 
@@ -165,7 +167,7 @@ FEATURE: Feature = Feature(
             17,
             feature_levels.BULK_ACTIONS,
             BulkAction,
-            lambda store: iter(store.bulk_actions),
+            lambda store: [action.stored() for action in store.bulk_actions],
             _load,
         ),
     ),
