@@ -362,9 +362,16 @@ def check_duplicate_jobs(run: Run, finding: Finding) -> None:
     """One job for each request and each idempotency key, however often the create was repeated."""
     by_key: dict[str, set[str]] = defaultdict(set)
     by_request: dict[tuple[str, int], set[str]] = defaultdict(set)
+    # A job that is cancelled before it has used an attempt frees its key.
+    attempted = {
+        view.job_id
+        for view in run.final.executions
+        if any(attempt.outcome != "released" for attempt in view.attempts)
+    }
     for ack in finding.examine(run.of(JobAcknowledged)):
         by_request[ack.request_id, ack.position].add(ack.job_id)
-        if ack.idempotency_key is not None:
+        is_freed = ack.job_id in run.cancels and ack.job_id not in attempted
+        if ack.idempotency_key is not None and not is_freed:
             by_key[ack.idempotency_key].add(ack.job_id)
     for subject, jobs in [*by_key.items(), *((r, j) for (r, _), j in by_request.items())]:
         if len(jobs) > 1:

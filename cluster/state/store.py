@@ -124,7 +124,7 @@ class ChangeListener:
         raise NotImplementedError
 
     def keep_key(self, key: IdempotencyKey) -> None:
-        """The name of a key that has a window is about to change."""
+        """The name or the time of a key that has a window is about to change."""
         raise NotImplementedError
 
     def leave_out(self, job_id: int) -> None:

@@ -26,7 +26,7 @@ from typing import Final, TypeAlias
 from msgspec.structs import astuple, replace
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.state.apply import budget, cancellation
+from timeball.cluster.state.apply import budget, cancellation, unused_keys
 from timeball.cluster.state.apply.debounce import debounced_due_ms, merge, refusal_of_merge
 from timeball.cluster.state.apply.durable import endings
 from timeball.cluster.state.apply.executions import add_execution, free_key_if_idle
@@ -553,6 +553,7 @@ def cancel_job(store: Store, job_id: int, force: bool = False, why: str = "") ->
         store.will_change(execution)
         if execution.state not in TERMINAL:
             cancellation.cancel(store, execution, why, force=force)
+            unused_keys.free_key_of_job(store, execution)
         elif force and execution.state is ExecutionState.CANCELLED and execution.table is not None:
             # It has ended, but its children may still be cleaning up.
             endings.skip_cleanups_of_children(store, execution.table)

@@ -28,7 +28,7 @@ from typing import Final
 
 from msgspec.structs import astuple
 
-from timeball.cluster.state.apply import cancellation, deadlines
+from timeball.cluster.state.apply import cancellation, deadlines, unused_keys
 from timeball.cluster.state.apply.budget import shed_details
 from timeball.cluster.state.apply.durable import backpressure, pins, streams
 from timeball.cluster.state.apply.durable.tables import set_progress
@@ -549,6 +549,7 @@ def release_unstarted(store: Store, execution: Execution, due_ms: int = 0) -> No
     give_back(store, execution)
     pins.undo(store, execution)
     _release_attempt(store, execution, due_ms)
+    unused_keys.free_key_of_job(store, execution)  # it may have been cancelled in a worker's buffer
 
 
 def _release_attempt(store: Store, execution: Execution, due_ms: int = 0) -> None:

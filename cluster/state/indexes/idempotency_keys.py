@@ -67,6 +67,10 @@ class IdempotencyKey:
         """Return the job that a repeat of the submit gets."""
         return self.job
 
+    def end_window(self) -> None:
+        """Free the name. The record leaves like any other that has expired."""
+        self.since_ms = 0  # so long ago that no repair of log time revives it
+
     def holds(self, now_ms: int) -> bool:
         """Return whether the key is within its window or has none."""
         return self.since_ms + self.window_ms > now_ms or self.window_ms == UNTIL_ENDED

@@ -55,6 +55,8 @@ _encode = msgspec.msgpack.Encoder().encode
 _ABSENT: Final = b""
 """Saved in place of the record of a job that was put back after the snapshot began."""
 _Sections: TypeAlias = dict[int, Iterable[object]]
+_FormerKeys: TypeAlias = dict[int, tuple[KeyName, int]]
+"""By id, the name and `since_ms` of the keys that have changed since a snapshot began."""
 """The fields of the records of each kind, as they were when the snapshot began."""
 CHUNK_HEAD: Final = Layout(">BBBI")
 # MessagePack's marks of an array of two, and of an array or bytes with a length in four bytes.
@@ -93,9 +95,9 @@ def _held_key(record: IdempotencyKey | None) -> tuple[bool, int, int] | None:
     return isinstance(record.name, tuple), record.fingerprint, record.nominal_ms
 
 
-def _key_fields(names: dict[int, KeyName], key: IdempotencyKey) -> tuple[Any, ...]:
-    name = names.get(key.job, key.name) if names else key.name
-    fields = name, key.since_ms, key.fingerprint, key.job, key.nominal_ms, key.window_ms
+def _key_fields(former: _FormerKeys, key: IdempotencyKey) -> tuple[Any, ...]:
+    name, since_ms = former.get(key.job) or (key.name, key.since_ms)
+    fields = name, since_ms, key.fingerprint, key.job, key.nominal_ms, key.window_ms
     return (*fields, key.covering_job()) if isinstance(key, MergedKey) else fields
 
 
@@ -151,13 +153,13 @@ def _sections_after_jobs(
     store: Store,
     workflows: WorkflowsView,
     stopped_ms: dict[int, int],
-    key_names: dict[int, KeyName],
+    former_keys: _FormerKeys,
 ) -> _Sections:
     """The iterators of the store's indexes are not affected by later changes."""
     return {
         sections.FINISHED: map(partial(_place, stopped_ms), iter(store.finished)),
         sections.DEAD: map(attrgetter("job.id", "nominal_ms"), list(store.dead)),
-        sections.KEYS: map(partial(_key_fields, key_names), iter(store.keys)),
+        sections.KEYS: map(partial(_key_fields, former_keys), iter(store.keys)),
         sections.REQUESTS: map(_request_fields, iter(store.requests)),
         sections.CLAIMS: map(_claim_fields, iter(store.claims)),
         sections.RECEIPTS: map(attrgetter("key", "since_ms", "recorded"), iter(store.receipts)),
@@ -224,10 +226,9 @@ class SnapshotWriter(ChangeListener):
         self._before_jobs = _sections_before_jobs(store)
         self._stopped_ms: dict[int, int] = {}
         """When each cancelled or skipped one-shot job that has changed since had ended."""
-        self._key_names: dict[int, KeyName] = {}
-        """The former names of the keys that an erase has replaced since, by their ids."""
+        self._former_keys: _FormerKeys = {}
         self._after_jobs = _sections_after_jobs(
-            store, self._workflows, self._stopped_ms, self._key_names
+            store, self._workflows, self._stopped_ms, self._former_keys
         )
         for kind, section in table.of_features.items():
             part = self._before_jobs if kind < sections.JOBS else self._after_jobs
@@ -304,11 +305,11 @@ class SnapshotWriter(ChangeListener):
                 kept[execution.nominal_ms] = _execution_record(execution)
 
     def keep_key(self, key: IdempotencyKey) -> None:
-        """Save the name of a key."""
+        """Save the name and the time of a key."""
         if self.older is not None:
             self.older.keep_key(key)
-        # An erase replaces a key's name in place, which the captured iterator would show.
-        self._key_names.setdefault(key.job, key.name)
+        # An erase or a cancellation changes a key in place, which the captured iterator would show.
+        self._former_keys.setdefault(key.job, (key.name, key.since_ms))
 
     def leave_out(self, job_id: int) -> None:
         """Note that a job is absent, unless it was present when the snapshot began."""

@@ -22,6 +22,14 @@ RULES = (
         ["test_keys_fill_the_budget_and_every_repeat_is_still_known"],
     ),
     Mutant(
+        "started-job-frees-its-key",
+        "A cancellation frees an idempotency key only if the job has not started.",
+        "cluster/state/apply/unused_keys.py::_is_unstarted",
+        "attempt.outcome is Outcome.RELEASED",
+        "True",
+        ["test_job_that_is_cancelled_between_its_attempts_keeps_its_key"],
+    ),
+    Mutant(
         "keys-without-bound",
         "Idempotency keys leave a part of the budget to other work.",
         "cluster/state/apply/budget.py::has_room_for_key",

@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import random
+from functools import partial
 
 import pytest
 
@@ -48,7 +49,8 @@ def create(driver, job, request_id=""):
 def create_and_end(driver, job, request_id=""):
     created = create(driver, job, request_id)
     if created.status is CREATED:
-        driver.apply(op.CancelJobs([created.job]))
+        hold = driver.lease(driver.machine.job(created.job).executions)
+        driver.apply(op.Succeed([op.Success(*hold)]))
     return created
 
 
@@ -177,11 +179,11 @@ async def test_attention_list_warns_long_before_the_refusal_that_names_the_windo
     async with VirtualCluster() as cluster:
         client = cluster.client()
         await cluster._node.group.commit.propose(op.SetBudget(Budget(BUDGET)))
+        create_expiring = partial(client.create, queue="q", expires_after_ms=1)
         warnings = []
         with pytest.raises(Overloaded, match="its window, which for most is 24 hours"):  # noqa: PT012
             for number in range(1_000):
-                job = await client.create(queue="q", idempotency_key=f"{number:0255}")
-                await client.cancel(job.job_id)
+                await create_expiring(idempotency_key=f"{number:0255}")
                 await cluster.advance(seconds=10)
                 if number % 10 == 0:
                     found = (await client.findings()).findings
@@ -191,7 +193,7 @@ async def test_attention_list_warns_long_before_the_refusal_that_names_the_windo
         large = {"a": NewStep(queue="q", payload="x" * 50_000)}
         with pytest.raises(Overloaded, match="its window"):
             await client.create_workflow(large)
-        assert (await client.create(queue="q", idempotency_key=f"{0:0255}")).status == "duplicate"
+        assert (await create_expiring(idempotency_key=f"{0:0255}")).status == "duplicate"
 
 
 @virtual
@@ -204,7 +206,10 @@ async def test_idle_cluster_frees_the_expired_keys_that_take_much_of_its_budget(
     for batch in range(30):
         jobs = [keyed(f"{batch}-{n}", key_rule=KeyRule(60_000)) for n in range(100)]
         created = await group.commit.propose(op.CreateJobs("", jobs))
-        await group.commit.propose(op.CancelJobs([one.job for one in created.jobs]))
+        holds = [(one.job, one.nominal_ms) for one in created.jobs]
+        tokens = await group.commit.propose(op.Claim("w", "", 10_000, holds))
+        successes = [op.Success(*hold, token) for hold, token in zip(holds, tokens, strict=True)]
+        await group.commit.propose(op.Succeed(successes))
     assert group.state.keys.size > plan.state // 2
     await asyncio.sleep(65)
     assert not group.state.memory.are_many_keys(group.state.keys.size)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.apply import budget, notification_counts
+from timeball.cluster.state.apply import budget, notification_counts, unused_keys
 from timeball.cluster.state.apply.budget import has_room_for_key
 from timeball.cluster.state.apply.retention import (
     allowed_bytes,
@@ -150,6 +150,8 @@ def cancel_workflow(store: Store, operation: CancelWorkflow) -> WorkflowResult:
         return WorkflowResult(ChangeStatus.UNKNOWN)
     degree = CANCEL_FORCED if operation.force else CANCEL_REQUESTED
     changed = cancel(store, workflow, degree, store.scope)
+    if changed:
+        unused_keys.free_key_of_workflow(store, workflow)
     return WorkflowResult(ChangeStatus.CHANGED if changed else ChangeStatus.UNCHANGED, workflow.id)
 
 

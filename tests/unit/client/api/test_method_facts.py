@@ -3,7 +3,7 @@
 import inspect
 import re
 from contextlib import closing
-from datetime import timedelta
+from datetime import UTC, datetime
 
 import msgspec
 import pytest
@@ -41,7 +41,7 @@ ARGUMENTS = {
     "declarations": messages.TaskDeclarations(()),
     "check": messages.DeclarationsCheck(),
     "request": messages.ScheduleApply(),
-    "until": timedelta(minutes=1),
+    "until": datetime(2030, 1, 1, tzinfo=UTC),
     "wait_ms": 60_000,
 }
 

@@ -215,8 +215,9 @@ async def test_middleware_without_a_batch_form_sees_each_job_of_a_batch(cluster)
         seen.append(job.payload.args["row"])
         return await call_next(job)
 
+    later = load.with_options(delay=DAY)
     with pytest.raises(Overloaded) as caught:
-        await load.submit_many(cluster.client(middleware=[note]), rows(5, seconds=60))
+        await later.submit_many(cluster.client(middleware=[note]), [(row,) for row in range(5)])
     assert seen == [0, 1, 2, 3, 4]
     assert [job.status for job in caught.value.jobs] == ["created"] * 3 + ["refused"] * 2
 

@@ -309,10 +309,10 @@ async def test_api_key_needs_access_to_every_queue_of_a_workflow():
     denied = await cluster.ask(partial, "POST", "/v1/workflows", body)
     assert (denied.status, "steps.b.queue" in denied.body["detail"]) == (403, True)
     assert (await cluster.ask(partial, "GET", "/v1/workflows")).body["workflows"] == []
+    assert (await cluster.ask(whole, "POST", "/v1/workflows", body)).status == 200  # a repeat
     for method, end in (("GET", ""), ("GET", "/graph"), ("POST", "/cancel"), ("POST", "/retry")):
         assert (await cluster.ask(partial, method, path + end)).status == 404
         assert (await cluster.ask(whole, method, path + end)).status == 200
-    assert (await cluster.ask(whole, "POST", "/v1/workflows", body)).status == 200  # a repeat
     other = body | {"name": "another workflow"}
     assert (await cluster.ask(whole, "POST", "/v1/workflows", other)).status == 201
 
