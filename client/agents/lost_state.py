@@ -1,7 +1,7 @@
-"""Warns when a function that replays skip changes an agent's `deps` or `context`.
+"""Stores what a function that replays skip changes in an agent's `deps` or `context`.
 
-The change is not stored: such an object also holds clients and secrets, and is shared with hooks
-that do run again.
+Only data is stored: the object's public fields, and the dataclasses, models and containers in them.
+Any other object counts as a client, which may hold secrets and be shared between jobs.
 """
 
 from __future__ import annotations
@@ -10,24 +10,26 @@ import dataclasses
 import sys
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import suppress
 from contextvars import ContextVar
-from datetime import date, time, timedelta
-from enum import Enum
-from numbers import Number
-from pathlib import PurePath
 from types import SimpleNamespace
 from typing import Any
-from uuid import UUID
 
+from timeball.client.agents.stored_values import dump_value, is_exact, load_value
 from timeball.client.handlers.context import current_execution
 from timeball.client.transport.scopes import ContextValue
 from timeball.client.values.pydantic_models import is_model_class
 
-_SINGLE = (str, bytes, Number, Enum, date, time, timedelta, UUID, PurePath)
 _MAX_VALUES = 10_000
-
+"""It keeps the snapshot before each tool call cheap for a large object."""
+_COLLECTIONS = (list, tuple, set, deque)
+_CHANGES = "$changes"
+_GONE = object()
 _STATE: ContextVar[object] = ContextVar("timeball_agent_state", default=None)
+
+_Change = dict[str, Any]
+"""The `path` of a part, with its new `value`, with the `items` that follow the first `kept`, or
+with neither if it is gone."""
 
 
 def shared(state: object) -> ContextValue[object]:
@@ -36,76 +38,119 @@ def shared(state: object) -> ContextValue[object]:
 
 
 class Watch:
-    """Compares the shared object with how it was when this was created."""
+    """Follows the shared object through one call. Create it before the call's checkpoint."""
 
     def __init__(self) -> None:
-        self._state = _STATE.get()
-        self._before = _snapshot(self._state)
+        self._state = _STATE.get() if current_execution(required=False) else None
+        self._has_run = False
+        self._before: dict[int, tuple[object, dict[Any, Any]]] = {}
+        """By id, each object and its parts. Holding the object keeps its id from being reused."""
+        pending = [self._state]
+        for value in pending:
+            if id(value) not in self._before and len(pending) < _MAX_VALUES:
+                self._before[id(value)] = value, _parts(value)
+                pending += self._before[id(value)][1].values()
 
-    def warn_if_changed(self, function: str) -> None:
-        """Name the first field that differs."""
-        if self._state is None or (run := current_execution(required=False)) is None:
+    def with_changes(self, result: Any) -> Any:
+        """Return the value of the checkpoint, given what its function has returned."""
+        self._has_run = True
+        changes = list(self._changes(self._state, [], is_data=True))
+        return {_CHANGES: changes, "result": result} if changes else result
+
+    def restore(self, stored: Any) -> Any:
+        """Reverse `with_changes`. Make the changes if the function was skipped."""
+        if not (isinstance(stored, dict) and stored.keys() == {_CHANGES, "result"}):
+            return stored
+        for change in [] if self._has_run else stored[_CHANGES]:
+            try:
+                _make(self._state, change)
+            except (LookupError, AttributeError, TypeError, ValueError):
+                text = (
+                    f"a tool has changed {change['path']} in the agent's deps or context, which a "
+                    "replay cannot restore. Assign JSON data, or dataclasses and Pydantic models "
+                    "from the top level of a module. Start the name of a client with `_`"
+                )
+                current_execution().start_durable().fail(text)
+        return stored["result"]
+
+    def warn_if_changed(self) -> None:
+        """End a call whose checkpoint has no place for changes."""
+        list(self._changes(self._state, [], is_data=False))
+
+    def _changes(self, owner: Any, path: list[Any], is_data: bool) -> Iterator[_Change]:
+        if id(owner) not in self._before:  # it is beyond the bound, or has been compared
             return
-        before = self._before
-        after = _snapshot(self._state)
-        if changed := [name for name in before | after if before.get(name) != after.get(name)]:
-            run.warn(
-                f"{changed[0]!r} in the agent's deps or context has changed during {function!r}. "
-                "A replay skips that function, so the change is lost at the next wait or retry. "
-                "Return the value instead, or assign it in a tool with uses_durable_calls, from "
-                "the result of a checkpoint"
+        _, before = self._before.pop(id(owner))
+        after = _parts(owner)
+        changed = [
+            key for key in before | after if before.get(key, _GONE) is not after.get(key, _GONE)
+        ]
+        if changed and not is_data:
+            current_execution().warn(
+                f"{[*path, changed[0]]} in the agent's deps or context has changed in a function "
+                "that a replay skips. Only a tool's changes of dataclasses and containers are kept"
             )
-
-
-@contextmanager
-def watching(function: str) -> Iterator[None]:
-    """Surround a call that replays skip."""
-    watch = Watch()
-    try:
-        yield
-    finally:
-        watch.warn_if_changed(function)
-
-
-def _snapshot(state: object) -> dict[object, list[object]]:
-    fields = dict(state) if isinstance(state, dict) else _fields_of(state, is_root=True)
-    return {name: _flattened(value) for name, value in (fields or {"items": state}).items()}
-
-
-def _flattened(root: object) -> list[object]:
-    """Describe a value by its outermost parts. Only the type of a library's object counts."""
-    pending = [root]
-    seen = set[int]()
-    parts = list[object]()
-    for value in pending:
-        if isinstance(value, _SINGLE):
-            parts.append(value)
-        elif id(value) not in seen:
-            seen.add(id(value))
-            if isinstance(value, list | tuple | set | frozenset | deque):
-                inner = list(value)
-            else:
-                fields = dict(value) if isinstance(value, dict) else _fields_of(value)
-                inner = [*fields, *fields.values()]
-            parts.append((type(value), len(inner)))
-            # The bound keeps the two snapshots around each tool call cheap for a large object.
-            pending += inner[: _MAX_VALUES - len(pending)]
+        elif changed and isinstance(owner, _COLLECTIONS):
+            kept = 0 if isinstance(owner, set) else min(changed)
+            yield {"path": dump_value(path), "kept": kept, "items": _dump(list(owner)[kept:])}
+            return
         else:
-            parts.append(type(value))
-    return parts
+            for key in changed:
+                if key not in after:
+                    yield {"path": dump_value([*path, key])}
+                # A tool may open a connection when it first needs one, and can do so again.
+                elif not (hasattr(after[key], "close") or hasattr(after[key], "aclose")):
+                    yield {"path": dump_value([*path, key]), "value": _dump(after[key])}
+        for key, part in after.items():
+            if part is before.get(key, _GONE):
+                yield from self._changes(part, [*path, key], is_data and _is_data(part))
 
 
-def _fields_of(value: Any, is_root: bool = False) -> dict[Any, Any]:
-    kind = type(value)
-    is_record = dataclasses.is_dataclass(kind) or is_model_class(kind) or kind is SimpleNamespace
-    is_own = not _is_of_library(kind)
+def _make(state: Any, change: _Change) -> None:
+    if not is_exact(change):
+        raise ValueError("the change has a value that cannot be rebuilt")
+    path = load_value(change["path"])
+    owner = state
+    for key in path if "items" in change else path[:-1]:
+        owner = _parts(owner)[key]
+    if "items" in change:
+        items = [*list(owner)[: change["kept"]], *load_value(change["items"])]
+        # A collection that outlives the run still has what was appended, and perhaps more.
+        if list(owner)[: len(items)] != items or not change["items"]:
+            owner.clear()
+            (owner.update if isinstance(owner, set) else owner.extend)(items)
+    elif "value" not in change:
+        (owner if isinstance(owner, dict) else vars(owner)).pop(path[-1], None)
+    elif isinstance(owner, dict):
+        owner[path[-1]] = load_value(change["value"])
+    else:
+        setattr(owner, path[-1], load_value(change["value"]))
+
+
+def _parts(value: Any) -> dict[Any, Any]:
+    if isinstance(value, dict):
+        return dict(value)
+    if isinstance(value, _COLLECTIONS):
+        return dict(enumerate(value))
     # A library's object, such as a client with its connections, changes with every use.
-    if not (is_own or is_record):
+    if not _is_data(value) and _is_of_library(type(value)):
         return {}
-    slots = (name for each in kind.__mro__ for name in vars(each).get("__slots__", ()))
-    fields = {name: getattr(value, name, None) for name in slots if name[:2] != "__"}
-    fields |= getattr(value, "__dict__", {})
-    return {name: each for name, each in fields.items() if name[0] != "_" or (is_root and is_own)}
+    slots = (name for each in type(value).__mro__ for name in vars(each).get("__slots__", ()))
+    fields = {name: getattr(value, name, None) for name in slots} | getattr(value, "__dict__", {})
+    return {name: each for name, each in fields.items() if not name.startswith("_")}
+
+
+def _is_data(value: object) -> bool:
+    is_record = dataclasses.is_dataclass(value) or is_model_class(type(value))
+    return is_record or isinstance(value, (dict, SimpleNamespace, *_COLLECTIONS))
+
+
+def _dump(value: object) -> Any:
+    """Return the stored form of a value, without the text of one that cannot be rebuilt."""
+    with suppress(Exception):  # an object's `repr` may raise anything
+        if is_exact(stored := dump_value(value)):
+            return stored
+    return {"@text": "", "repr": ""}
 
 
 def _is_of_library(kind: type) -> bool:

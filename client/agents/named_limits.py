@@ -43,12 +43,12 @@ class ModelLimits:
         """Whether a streamed request must ask its provider for the usage."""
         return len(self._all) > len(self._fixed)
 
-    def warn_if_ignored(self) -> None:
+    def fail_if_ignored(self) -> None:
         """Call this where an agent makes no checkpoints of its own."""
         if self and (run := current_execution(required=False)) is not None:
-            run.warn(
-                "an agent runs inside a checkpoint or an ordinary tool, where it cannot wait, so "
-                "its limits are ignored; move it to the task or to a tool with uses_durable_calls"
+            run.start_durable().fail(
+                "an agent with limits runs inside a checkpoint or an ordinary tool, where it "
+                "cannot wait for them; move it to the task or to a tool with uses_durable_calls"
             )
 
     async def checkpoint(
@@ -62,7 +62,7 @@ class ModelLimits:
     ) -> Any:
         """Like `calls.checkpoint`, for a request to the model of this name."""
         if not self or (run := calls.durable_run()) is None:
-            self.warn_if_ignored()
+            self.fail_if_ignored()
             return await calls.checkpoint(name, request, numbering)
         uses = uses_of(run, self._all, model=model)
         acquisition = run.next_name(_name_before(name))
@@ -95,7 +95,7 @@ class ModelLimits:
     ) -> Any:
         """Like `checkpoint`, for a plain function."""
         if not self or (run := calls.durable_run()) is None:
-            self.warn_if_ignored()
+            self.fail_if_ignored()
             return calls.checkpoint_sync(name, request, numbering)
         uses = uses_of(run, self._all, model=model)
         acquisition = run.next_name(_name_before(name))

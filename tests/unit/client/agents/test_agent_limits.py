@@ -107,11 +107,13 @@ def test_a_fallback_model_does_not_wait_for_the_hold_of_another(jobs, model, cli
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS[:3])
-def test_an_agent_inside_a_checkpoint_warns_that_it_cannot_wait(jobs, model, client, framework):
+def test_an_agent_inside_a_checkpoint_fails_before_it_exceeds_its_limits(
+    jobs, model, client, framework
+):
     model.script += [Say("Done.")]
 
     async def ask():
         await current_execution().checkpoint("all", framework(model.url, **LIMITS))
 
-    assert jobs.start(ask) == "succeeded"
-    assert "limits are ignored" in jobs.execution().warnings[0]
+    assert (jobs.start(ask), model.requests) == ("dead", [])
+    assert "where it cannot wait" in str(jobs.cluster.errors)

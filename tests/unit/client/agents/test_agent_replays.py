@@ -1,5 +1,6 @@
 """What a replay of an agent repeats, keeps and loses, and which models and histories it accepts."""
 
+import io
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -18,10 +19,11 @@ from support.agents import langgraph_shop, openai_agents_shop, pydantic_ai_shop
 from support.agents.flights import Flight
 from support.agents.frameworks import FRAMEWORKS, pydantic_ai
 from support.agents.model_server import Call, Say
-from timeball.client import CheckpointMismatch, current_execution
+from timeball.client import CheckpointMismatch, current_execution, current_sync_client
 from timeball.client.agents import checkpointed, uses_durable_calls
 from timeball.client.agents.langgraph import create_agent, durable
 from timeball.client.agents.pydantic_ai import Durable
+from timeball.cluster.state.apply.durable import streams
 
 
 def replayed(function, seen):
@@ -45,7 +47,7 @@ class Booking:
 
 @pytest.mark.parametrize("is_marked", [False, True])
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-def test_state_that_a_tool_changes_is_kept_or_reported(jobs, model, framework, is_marked):
+def test_state_that_a_tool_changes_is_kept(jobs, model, framework, is_marked):
     async def book():
         async def reserve() -> None:
             """Reserve."""
@@ -62,12 +64,81 @@ def test_state_that_a_tool_changes_is_kept_or_reported(jobs, model, framework, i
 
     model.script += [Say(calls=[Call("read")]), Say(calls=[Call("reserve")]), Say()]
     assert jobs.start(replayed(book, seen := [])) == "suspended"
-    if is_marked:
-        jobs.finish()
-        assert seen == [["1A"]] * 2
-    else:
-        [warning] = jobs.execution().warnings
-        assert "'seats' in the agent's deps or context has changed during 'reserve'" in warning
+    assert not jobs.execution().warnings
+    jobs.finish()
+    assert seen == [["1A"]] * 2
+
+
+class Airline:
+    """One of the application's own clients."""
+
+    token = ""
+
+
+@dataclass
+class Trip:
+    airline: Airline
+    log: list[str]
+    seat: object = None
+    booking: Booking = field(default_factory=Booking)
+    notes: dict[str, int] = field(default_factory=lambda: {"old": 1})
+    file: object = None
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_a_replay_restores_the_data_in_deps_and_stores_no_client(jobs, model, framework):
+    async def book():
+        async def reserve() -> None:
+            """Reserve."""
+            trip.seat = Flight(number=7)
+            trip.booking.seats.append("1A")
+            trip.notes["new"] = trip.notes.pop("old")
+            trip.log.append("reserved")
+            trip.airline.token = "secret"
+            trip.file = io.StringIO()
+
+        trip = Trip(Airline(), log)
+        seats = trip.booking.seats
+        await framework(model.url, tools=[reserve])(state=trip)
+        return trip.seat, seats, trip.notes
+
+    log = []
+    model.script += [Say(calls=[Call("reserve")]), Say()]
+    assert jobs.start(replayed(book, seen := [])) == "suspended"
+    log.append("by another job")
+    jobs.cluster.run_until_idle()
+    [warning] = jobs.execution().warnings
+    assert "['airline', 'token'] in the agent's deps" in warning
+    assert seen == [(Flight(number=7), ["1A"], {"new": 1})] * 2
+    assert log == ["reserved", "by another job"]
+    assert "secret" not in str(list(current_sync_client().checkpoints(jobs.job.id)))
+
+
+def test_a_replay_that_cannot_restore_deps_fails_the_job(jobs, model):
+    async def book():
+        async def reserve() -> None:
+            """Reserve."""
+            trip.seat = object()
+
+        trip = Trip(Airline(), [])
+        await pydantic_ai(model.url, tools=[reserve])(state=trip)
+
+    model.script += [Say(calls=[Call("reserve")]), Say()]
+    assert jobs.start(replayed(book, seen := [])) == "suspended"
+    jobs.cluster.run_until_idle()
+    assert (jobs.job.state(), len(seen)) == ("dead", 1)
+    assert "cannot restore" in str(jobs.cluster.errors)
+
+
+def test_tokens_beyond_the_limit_of_a_stream_do_not_fail_the_job(jobs, model, monkeypatch):
+    async def ask():
+        streaming = Durable(stream="tokens")
+        await Agent(pydantic_ai_shop.model_at(model.url), capabilities=[streaming]).run("Hi.")
+
+    monkeypatch.setattr(streams, "MAX_BYTES", 1)
+    model.script += [Say("A long answer.")]
+    assert jobs.start(ask) == "succeeded"
+    assert "later items are dropped" in jobs.execution().warnings[0]
 
 
 @pytest.mark.parametrize("is_text", [False, True])
