@@ -16,7 +16,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.state.apply.durable import continued
+from timeball.cluster.state.indexes import continued
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey
 from timeball.cluster.state.model.counts import ConfiguredQueue, QueueCounts
 from timeball.cluster.state.model.dead_reasons import matches_reason

@@ -10,9 +10,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.apply.durable import continued, replays, successors, tables
+from timeball.cluster.state.apply.durable import replays, successors, tables
 from timeball.cluster.state.apply.executions import reschedule
 from timeball.cluster.state.apply.retention import delete_dead
+from timeball.cluster.state.indexes import continued
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.records import Execution, ExecutionState, JobState
@@ -45,7 +46,7 @@ def _replay(store: Store, letter: tuple[int, int, int], operation: Replay) -> It
     # A step is retried through its workflow, which must reopen the steps that depend on it.
     if job_id in store.workflows.steps_by_job:
         return ItemResult.IN_WORKFLOW
-    if continued.is_continued(store, execution):
+    if continued.is_continued(store.keys, store.log_time_ms, execution):
         return ItemResult.CONTINUED
     return replay_dead(store, execution, operation.from_checkpoint, operation.drop_messages)
 

@@ -9,9 +9,10 @@ from __future__ import annotations
 import msgspec
 
 from timeball.cluster.state.apply import budget, jobs
-from timeball.cluster.state.apply.durable import continued, waiters
+from timeball.cluster.state.apply.durable import waiters
 from timeball.cluster.state.apply.durable_operations import children
 from timeball.cluster.state.archived.dead_letters import resume_children, take_staged
+from timeball.cluster.state.indexes import continued
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.model.sizes import new_job_bytes
@@ -62,7 +63,7 @@ def continue_execution(store: Store, operation: ContinueExecution) -> Continued:
             return Continued(refusal)
     execution = jobs.create_accepted(store, new)
     if original is not None:
-        continued.remember(store, original, execution)
+        continued.remember(store.keys, original, execution)
     # A job that expires before it is due has ended already.
     if execution.state is ExecutionState.SCHEDULED:
         table.rewind(store.log_time_ms)  # `repair-time` does not reach the archive

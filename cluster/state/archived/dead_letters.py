@@ -19,9 +19,10 @@ import hashlib
 from typing import Final
 
 from timeball.cluster.state.apply import budget, dead_letters
-from timeball.cluster.state.apply.durable import continued, overdue, replays, successors
+from timeball.cluster.state.apply.durable import overdue, replays, successors
 from timeball.cluster.state.apply.retention import RETENTION, delete_dead
 from timeball.cluster.state.apply.workflows import scheduled
+from timeball.cluster.state.indexes import continued
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey
 from timeball.cluster.state.model.counts import Counters
@@ -358,7 +359,7 @@ def _put_back(
         return ItemResult.UNKNOWN  # a damaged archive: this is not that job's letter
     if job.id in store.workflows.steps_by_job and not with_workflow:
         return ItemResult.IN_WORKFLOW
-    if continued.is_continued(store, execution) and not with_workflow:
+    if continued.is_continued(store.keys, store.log_time_ms, execution) and not with_workflow:
         return ItemResult.CONTINUED
     if not replays.has_checkpoint(store, execution, from_checkpoint):
         return ItemResult.UNKNOWN_CHECKPOINT

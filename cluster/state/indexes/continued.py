@@ -10,23 +10,22 @@ from typing import Final
 
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys
 from timeball.cluster.state.model.records import Execution
-from timeball.cluster.state.store import Store
 
 _WINDOW_MS: Final = 366 * 86_400_000
 """It is long, because a dead letter stays until someone retries or purges it."""
 
 
-def remember(store: Store, original: tuple[int, int], continuation: Execution) -> None:
+def remember(keys: IdempotencyKeys, original: tuple[int, int], continuation: Execution) -> None:
     """Record the latest continuation of an execution, which is given as (job, nominal time)."""
     key = IdempotencyKey(
         name=_name(original),
-        since_ms=store.log_time_ms,
+        since_ms=continuation.job.created_ms,
         fingerprint=0,
         job=continuation.job.id,
         nominal_ms=continuation.nominal_ms,
         window_ms=_WINDOW_MS,
     )
-    store.keys.add(key)
+    keys.add(key)
 
 
 def continuation_of(keys: IdempotencyKeys, now_ms: int, original: tuple[int, int]) -> int:
@@ -35,10 +34,10 @@ def continuation_of(keys: IdempotencyKeys, now_ms: int, original: tuple[int, int
     return 0 if key is None else key.job
 
 
-def is_continued(store: Store, execution: Execution) -> bool:
+def is_continued(keys: IdempotencyKeys, now_ms: int, execution: Execution) -> bool:
     """Return whether another job has taken over from an execution."""
     original = execution.job.id, execution.nominal_ms
-    return continuation_of(store.keys, store.log_time_ms, original) != 0
+    return continuation_of(keys, now_ms, original) != 0
 
 
 def _name(original: tuple[int, int]) -> tuple[str, str]:
