@@ -24,8 +24,9 @@ from timeball.client.api import facts
 from timeball.client.api.base import Forwarder
 from timeball.client.api.client import Client
 from timeball.client.api.current import current_client, current_sync_client
+from timeball.client.api.refused_jobs import raise_if_refused
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync
-from timeball.client.errors import OutcomeUnknown, TimeballError, from_problem
+from timeball.client.errors import OutcomeUnknown, TimeballError
 from timeball.client.messages import (
     JobCreated,
     MessageSent,
@@ -113,10 +114,7 @@ class AtCommit(Writer):
             results = self.send_many(direct, list(map(_decoded, tagged.values())))
             for name, created in zip(tagged, results, strict=True):
                 self._note(name, created)
-            if problems := [each.problem for each in results if each.problem is not None]:
-                error = from_problem(problems[0])
-                error.add_note(f"The cluster has refused {len(problems)} of {len(results)} jobs.")
-                raise error
+            raise_if_refused(list(results))
 
         await self._postpone(tasks[0], list(tagged), send)
         return [JobCreated("created", name, name) for name in tagged]

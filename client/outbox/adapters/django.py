@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from asgiref.sync import sync_to_async
+from asgiref.sync import SyncToAsync, sync_to_async
 from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -24,6 +24,7 @@ from timeball.client.outbox.adapters.base import (
 )
 from timeball.client.runtime.django_project import backend_options
 from timeball.client.transport import guards
+from timeball.client.transport.scopes import current_loop
 
 APP = "timeball.client.django.outbox"
 SETTING = "TIMEBALL_OUTBOX_DATABASES"
@@ -243,12 +244,21 @@ def transactions() -> Transactions:
 
 async def transactions_async() -> Transactions:
     """Like `transactions`, for the thread in which this coroutine's queries run."""
-    if not (apps.ready and settings.DATABASES):
+    if not (apps.ready and settings.DATABASES) or _is_in_loop_of_blocking_code():
         return Transactions()
     try:
         return await sync_to_async(transactions)()
     except RuntimeError:
-        # That thread has ended, or runs this very coroutine, which thus cannot query in it.
+        # That thread has ended, or waits for this coroutine, which thus cannot query in it.
         if aliases():
             raise
         return Transactions()
+
+
+def _is_in_loop_of_blocking_code() -> bool:
+    """Whether a function under `sync_to_async`, such as a view, has called `asyncio.run`.
+
+    Its thread is busy with this coroutine, so a further `sync_to_async` would wait for ever.
+    """
+    outer = getattr(SyncToAsync.threadlocal, "main_event_loop", None)
+    return outer is not None and outer is not current_loop() and outer.is_running()

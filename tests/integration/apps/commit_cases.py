@@ -39,7 +39,7 @@ settings.configure(
 )
 django.setup()
 
-from asgiref.sync import async_to_sync, sync_to_async  # noqa: E402
+from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async  # noqa: E402
 from django import test  # noqa: E402
 from django.contrib.contenttypes.models import ContentType as Row  # noqa: E402
 from django.core.management import call_command  # noqa: E402
@@ -227,6 +227,18 @@ class Committing(Case):
             assert asyncio.run(visit()) == "scheduled"
             assert names(cluster) == ["ann", "ann"]
 
+    def test_event_loop_of_a_plain_view_under_asgi_can_enqueue(self):
+        def view():
+            asyncio.run(asyncio.wait_for(confirm.aenqueue("ann"), 20))
+
+        async def serve():
+            async with ThreadSensitiveContext():  # as Django's handler does
+                await sync_to_async(view)()
+
+        with RecordingCluster() as cluster:
+            asyncio.run(serve())
+            assert names(cluster) == ["ann"]
+
     def test_task_follows_its_own_transaction_on_a_worker(self):
         order("ann")
         with SyncVirtualCluster(tasks=app, patience_s=100) as cluster:
@@ -285,7 +297,8 @@ class Committing(Case):
             with self.assertRaises(Overloaded) as caught, atomic():
                 jobs = confirm.enqueue_many([("a",), ("b",), ("c",)])
             assert "The transaction has committed" in caught.exception.__notes__[-1]
-            assert [job.status for job in jobs] == ["created", "created", "refused"]
+            for handles in (jobs, caught.exception.jobs):
+                assert [job.status for job in handles] == ["created", "created", "refused"]
 
     def test_batch_waits_for_room_at_the_commit(self):
         with SyncVirtualCluster(tasks=app, patience_s=100) as cluster:
