@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from timeball.client.definitions.job_names import name_of
 from timeball.client.errors import InvalidRequest, TimeballError
-from timeball.client.messages import MAX_BATCH, At, DeclaredJob, Recurring, ScheduleDeclaration
+from timeball.client.messages import MAX_BATCH, DeclaredJob, Recurring, ScheduleDeclaration
 from timeball.client.messages.schedule_list import ANY_MODULE, app_module
 from timeball.client.runtime.script_names import importable_name, variables_of
 from timeball.client.tasks.app import App
@@ -24,7 +24,6 @@ from timeball.client.tasks.declared_job import (
     declared_job,
     form_in_use,
     owner_module,
-    undeclarable,
     with_stored_fingerprints,
 )
 from timeball.client.tasks.definition import Task
@@ -33,6 +32,7 @@ from timeball.client.tasks.named_limits import with_call_limits
 from timeball.client.tasks.queues import declaring_versions
 from timeball.client.tasks.schedule_lookups import app_queue
 from timeball.client.tasks.schedules import DeclaredSchedule
+from timeball.client.tasks.time_zones import in_zone_of
 
 _FIELD = re.compile(r"jobs\[(\d+)\]\.(?:job\.)?")
 
@@ -68,8 +68,6 @@ class PeriodicTasks:
         names_script: bool = False,
     ) -> None:
         self._names_script = names_script
-        self.skipped: list[str] = []
-        """Why tasks that have a schedule are not declared."""
         entries = self._entries_by_name(tasks)
         self._entries = list(entries.values())
         self._decoders = {name: entry.task.arguments for name, entry in entries.items()}
@@ -131,16 +129,8 @@ class PeriodicTasks:
         if task.queue != _queue_of(task):
             return
         if _is_periodic(task):
-            if reason := _why_not_declared(task):
-                self.skipped.append(f"task {task.name!r} is not scheduled by workers: {reason}")
-            else:
-                module = self._module_name(task.__module__)
-                yield _Entry(task, "", tuple(_own_job(task, module, name) for name in _names(task)))
-        elif isinstance(task.declared_options.get("schedule"), At) and not _needs_arguments(task):
-            self.skipped.append(
-                f"task {task.name!r} is not scheduled by workers: its At(...) is only the default "
-                "time of enqueue; to run it once at that time, call put_schedule(NAME, At(...))"
-            )
+            module = self._module_name(task.__module__)
+            yield _Entry(task, "", tuple(_own_job(task, module, name) for name in _names(task)))
         for each in task.declared_schedules:
             named = each._replace(module=self._module_name(each.module))
             yield _Entry(task, each.name, (_declared_job(task, named),))
@@ -247,23 +237,6 @@ def _is_unimported(module: str) -> bool:
     return spec is not None
 
 
-def _needs_arguments(task: Task[..., Any]) -> bool:
-    try:
-        task.envelope()
-    except TypeError:
-        return True
-    return False
-
-
-def _why_not_declared(task: Task[..., Any]) -> str:
-    """Such a task's schedule is a default for `submit` only."""
-    if _needs_arguments(task):
-        return "it needs arguments; give its parameters defaults, or use declare_schedule"
-    if extra := undeclarable(task.declared_options):
-        return f"{extra} applies only to submitted jobs; remove it"
-    return ""
-
-
 def _own_job(task: Task[..., Any], module: str, name: str) -> DeclaredJob:
     """Declare the schedule in a task's decorator, as a call of `name`."""
     try:
@@ -276,7 +249,9 @@ def _own_job(task: Task[..., Any], module: str, name: str) -> DeclaredJob:
 
 def _declared_job(task: Task[..., Any], schedule: DeclaredSchedule) -> DeclaredJob:
     module = owner_module(task, schedule.module)
+    # Django's settings may have been loaded only after the task's module.
+    options = {**schedule.options, "schedule": in_zone_of(task.app, schedule.options["schedule"])}
     try:
-        return declared_job(module, schedule.call, schedule.options, schedule.name)
+        return declared_job(module, schedule.call, options, schedule.name)
     except (InvalidRequest, TypeError, ValueError) as error:
         raise InvalidSchedule(task, str(error), schedule.name) from error

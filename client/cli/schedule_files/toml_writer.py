@@ -40,11 +40,32 @@ def write_schedule_file(owner: str, schedules: Iterable[messages.ScheduleView]) 
         table = _schedule(job.schedule) | _work(msgspec.structs.replace(job, tags=tags))
         if schedule.owner != owner:
             table["owner"] = schedule.owner
+        if (record := _record(schedule)) is not None:
+            table["record"] = record
         lines += ["", f"# {schedule.description}", f"[{header}]", *_lines(table)]
         for name, given in (job.steps or {}).items():
             step = msgspec.convert(given, messages.NewStep)
             lines += ["", f"[{header}.steps.{_key(name)}]", *_lines(_step(step))]
     return "\n".join(lines) + "\n"
+
+
+def _record(schedule: messages.ScheduleView) -> messages.ScheduleRecord | None:
+    """Return what another cluster needs to go on with a schedule; None if it may begin there."""
+    timetable = schedule.job.timetable
+    definition = schedule.job.schedule
+    assert timetable is not None
+    assert isinstance(definition, messages.Timetable)
+    progress = schedule.progress or messages.ScheduleProgress(timetable.runs or 0, None, False)
+    record = messages.ScheduleRecord(
+        runs=progress.runs,
+        previous_success=progress.previous_success_at,
+        skipped=list(timetable.skipped_times),
+        paused=timetable.paused is not None,
+        pause_reason="" if timetable.paused is None else timetable.paused.reason,
+        resumes=timetable.resumes_at,
+    )
+    has_run_at_once = getattr(definition, "immediately", False) and not progress.owes_immediate_run
+    return record if has_run_at_once or record != messages.ScheduleRecord() else None
 
 
 def _lines(table: Table) -> list[str]:

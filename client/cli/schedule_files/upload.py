@@ -42,10 +42,12 @@ class FileJob(NamedTuple):
     """Returns the place of an API field ("" for the whole job) as `FILE: WHAT`, or with a line."""
     task_options: Mapping[str, tuple[str, ...]] = {}
     """See `NamedJob.task_options`."""
+    record: messages.ScheduleRecord | None = None
 
-    def named(self) -> messages.NamedJob:
-        """Return it as a request has it."""
-        return messages.NamedJob(self.name, self.job, dict(self.task_options) or msgspec.UNSET)
+    def named(self, *, is_new: bool) -> messages.NamedJob:
+        """Return it as a request has it. Only a new job takes the record."""
+        named = messages.NamedJob(self.name, self.job, dict(self.task_options) or msgspec.UNSET)
+        return replace(named, record=self.record) if is_new and self.record else named
 
 
 class InvalidFile(click.ClickException):
@@ -166,9 +168,12 @@ class Upload:
             ) from error
 
     async def _send(self, batch: list[FileJob], **fields: object) -> messages.SchedulesApplied:
-        jobs = tuple(declared.named() for declared in batch)
+        jobs = []
+        for declared in batch:
+            checked = self.changes.get(declared.name)
+            jobs.append(declared.named(is_new=checked is not None and checked.action == "create"))
         # A prune here would remove the jobs of the other batches.
-        request = replace(self._options, jobs=jobs, prune=None, **fields)
+        request = replace(self._options, jobs=tuple(jobs), prune=None, **fields)
         return await self._client.apply_schedules(request)
 
     async def _prune(self, *, dry_run: bool) -> AsyncIterator[int]:

@@ -42,6 +42,7 @@ from timeball.cluster.state.model.records import (
 from timeball.cluster.state.model.schedule_migration import immediate_ms_of
 from timeball.cluster.state.model.schedule_records import (
     ends_at_put,
+    from_carried,
     go_on_from,
     owner_tag,
     takes_up,
@@ -115,7 +116,7 @@ def _put_without_job(store: Store, operation: PutJob) -> Changed:
     new = operation.job
     finished = store.ended_schedules.by_name.get(name)
     if finished is None:
-        return _create(store, new, name, None)
+        return _begin_round(store, operation)
     goes_on = store.level >= feature_levels.SCHEDULE_RECORDS and takes_up(
         new, finished, store.log_time_ms, operation.own_job
     )
@@ -124,7 +125,7 @@ def _put_without_job(store: Store, operation: PutJob) -> Changed:
     if (goes_on or is_for_task) and not operation.only_new and is_repeat(finished, new):
         return Changed(ChangeStatus.UNCHANGED, finished.id, finished.version)
     if not goes_on:
-        return _create(store, new, name, None)
+        return _begin_round(store, operation)
     job = None if operation.only_new else store.job_to_change(finished.id)
     if job is None or job.state is not JobState.ACTIVE or not _fits(job, in_place_of(job, new)):
         # A job that takes up a record has no first run: the planner goes on from the record.
@@ -137,6 +138,19 @@ def _put_without_job(store: Store, operation: PutJob) -> Changed:
     store.recharge_job(job)
     store.touched.append(job)
     return _replace(store, job, in_place_of(job, new))
+
+
+def _begin_round(store: Store, operation: PutJob) -> Changed:
+    new = operation.job
+    assert new.timetable is not None
+    if operation.record is None:
+        return _create(store, new, operation.name, None)
+    # `Recurrence` reads the timetable, which `create` checks only later.
+    is_valid = is_valid_timetable(new.timetable)
+    record = from_carried(operation.record, new.timetable, store.log_time_ms) if is_valid else None
+    if record is None:
+        return Changed(ChangeStatus.INVALID)
+    return _create(store, replace(new, first_ms=0), operation.name, record)
 
 
 def _fits(job: Job, new: NewJob) -> bool:

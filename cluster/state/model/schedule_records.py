@@ -11,9 +11,11 @@ from typing import Final
 
 from timeball.cluster.state.model import schedule_migration as migration
 from timeball.cluster.state.model.records import NO_IMMEDIATE_RUN, Job, Recurrence
+from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.schema.definitions import At, NewJob, Options
+from timeball.cluster.state.schema.definitions import At, NewJob, Options, Timetable
 from timeball.cluster.state.schema.feature_levels import ENDED_PAUSES
+from timeball.cluster.state.schema.operations import CarriedRecord
 
 _OWNER_TAG: Final = "managed-by:"
 
@@ -102,6 +104,27 @@ def copy_record(source: Recurrence, target: Recurrence) -> None:
     target.skips = source.skips
     # No earlier run follows, so only the latest success can be a run's previous one.
     target.successes = source.successes[-1:]
+
+
+def from_carried(carried: CarriedRecord, timetable: Timetable, now_ms: int) -> Recurrence | None:
+    """Return the record that a new job takes up; None if it exceeds the limits."""
+    is_valid = (
+        0 <= carried.runs <= bounds.MAX_SETTING
+        and 0 <= carried.skips <= bounds.MAX_SKIPS
+        and 0 <= carried.succeeded_ms <= bounds.MAX_TIME_MS
+        and 0 <= carried.resume_ms <= bounds.MAX_TIME_MS
+    )
+    if not is_valid:
+        return None
+    record = Recurrence(timetable, now_ms, carried.runs)
+    record.skips = carried.skips
+    if carried.succeeded_ms:
+        record.successes = [min(carried.succeeded_ms, now_ms)]
+    if carried.is_paused:
+        record.paused_ms = max(now_ms, 1)
+        record.pause_reason = carried.pause_reason[: bounds.MAX_REASON_CHARS]
+        record.resume_ms = carried.resume_ms
+    return record
 
 
 def rewind_record(record: Recurrence, now_ms: int) -> None:

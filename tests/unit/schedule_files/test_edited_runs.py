@@ -1,4 +1,4 @@
-"""What the commands say about the runs of an edited schedule, and about what an export loses."""
+"""Reruns, backfills and updates of a schedule, and what an export keeps."""
 
 from datetime import timedelta
 
@@ -96,31 +96,65 @@ def test_update_keeps_the_zone_and_the_overlap_that_it_does_not_state(cluster):
     assert client.job(job_id).schedule == Cron("0 4 * * *")
 
 
-def test_export_names_what_the_file_leaves_out(cluster, schedule):
+def succeed(client):
+    """Return the names and previous successes of the runs that were due."""
+    runs = client.claim(worker="w", max_executions=100).executions
+    if runs:
+        client.complete([messages.Success(run.execution_id, run.token) for run in runs])
+    return {client.job(run.execution_id).timetable.name: run.previous_success_ms for run in runs}
+
+
+def test_exported_schedules_go_on_in_another_cluster(cluster, schedule, jobs):
     client = cluster.client()
+    daily = Cron("@daily")
     bill(client, "basic")
-    client.put_job("thrice", schedule=Cron("@daily", max_runs=3))
-    paused = client.put_job("paused", schedule=Cron("@daily"))
-    skipped = client.put_job("skipped", schedule=Cron("@daily"))
-    before = schedule("export").stdout
-    client.pause_job(paused.job_id)
-    client.skip_next(skipped.job_id)
+    client.put_job("twice", schedule=Cron("@daily", max_runs=2))
+    for name in ("paused", "resting", "skipped", "plain"):
+        client.put_job(name, schedule=daily)
+    cluster.advance(days=1, minutes=1)
+    assert len(succeed(client)) == 6
+    client.put_job("imported", schedule=Every(months=1))
+    client.put_job("imported", schedule=MONTHLY)
+    client.put_job("owed", schedule=Every(months=1, immediately=True, jitter=HOUR))
+    before = jobs()
+    client.pause_job(before["paused"].job_id, reason="the card has failed")
+    client.skip_next(before["resting"].job_id)
+    client.pause_job(before["resting"].job_id, until=25 * HOUR)
+    client.skip_next(before["skipped"].job_id)
     exported = schedule("export")
-    assert exported.stdout == before
-    for part in (
-        "`immediately` runs again (ann)",
-        "`max_runs` counts from zero (thrice)",
-        "a pause ends (paused)",
-        "a skip is lost (skipped)",
-        "`timeball cluster backup` and `timeball restore`",
-    ):
-        assert part in exported.stderr
+    assert exported.stderr == ""
+    assert "8 unchanged" in schedule("apply s.toml", exported.stdout).stdout
+    for job in before.values():  # which leaves a cluster that knows nothing of them
+        client.cancel(job.job_id)
+
+    assert "8 created" in schedule("apply s.toml").stdout
+    assert jobs()["paused"].timetable.paused.reason == "the card has failed"
+    assert jobs()["ann"].next_fires == before["ann"].next_fires
+    cluster.advance(hours=2)
+    assert succeed(client).keys() == {"owed"}
+    cluster.advance(hours=22)
+    second = succeed(client)
+    assert second.keys() == {"twice", "plain"}
+    assert None not in second.values()
+    cluster.advance(days=1)
+    assert succeed(client).keys() == {"resting", "skipped", "plain"}
 
 
-def test_export_that_loses_nothing_is_quiet(cluster, schedule):
-    cluster.client().put_job("nightly", schedule=Cron("@daily"))
-    cluster.advance(days=2)
-    assert schedule("export").stderr == ""
+def test_record_changes_no_job_that_exists_and_can_be_left_out(cluster, schedule, jobs):
+    client = cluster.client()
+    put = bill(client, "basic")
+    client.pause_job(put.job_id)
+    text = schedule("export").stdout
+    client.resume_job(put.job_id)
+    schedule("apply s.toml", text.replace("basic", "pro"))
+    assert jobs()["ann"].timetable.paused is None
+    assert (
+        "ann: record.runs"
+        in schedule("apply s.toml", text.replace("runs = 1", "runs = -1"), code=1).stderr
+    )
+    client.cancel(put.job_id)
+    schedule("apply s.toml", text.replace("record =", "# record ="))
+    assert succeed(client).keys() == {"ann"}
 
 
 def test_update_of_a_job_that_waits_for_a_retry_gives_the_true_reason(cluster):

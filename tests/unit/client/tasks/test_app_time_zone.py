@@ -100,7 +100,7 @@ settings.configure(TIME_ZONE="Europe/Berlin")
 django.setup()
 task = app.task(name="remind", schedule=Cron("0 9 * * *"))(lambda: None)
 task.declare_schedule("early", Cron("0 8 * * *"))
-print(*(each.job.schedule.time_zone for each in PeriodicTasks([task]).request.jobs))
+print(*(each.job.schedule.time_zone for each in PeriodicTasks([early, task]).request.jobs))
 """
 
 
@@ -109,4 +109,4 @@ def test_real_django_project_gives_its_zone_also_to_tasks_that_precede_its_setti
     done = subprocess.run(
         [sys.executable, "-c", DJANGO_PROJECT], capture_output=True, text=True, check=True
     )
-    assert (done.stdout.split(), done.stderr) == (["Europe/Berlin"] * 2, "")
+    assert (done.stdout.split(), done.stderr) == (["Europe/Berlin"] * 3, "")

@@ -80,7 +80,7 @@ async def test_weeks_keep_their_local_time_only_with_a_zone(cluster):
         "2027-03-30T09:00:00+02:00",
     ]
     assert preview.description.startswith("Every 2 weeks on Tuesday at 09:00 (Europe/Berlin)")
-    elapsed = await local_times(cluster, Every(14 * DAY, start=TUESDAY), 2)
+    elapsed = await local_times(cluster, Every(14 * DAY, start=TUESDAY.isoformat()), 2)
     assert elapsed == ["2027-03-16T08:00", "2027-03-30T08:00"]
 
 

@@ -86,25 +86,18 @@ def seconds(execution_ids, start_ms):
     return [(int(one.partition("-")[2]) - start_ms) / 1_000 for one in execution_ids]
 
 
-@pytest.mark.parametrize(
-    ("keep", "archive", "skipped"),
-    [(20, "", [1, 2]), (0, "", [1, 2]), (0, NO_ARCHIVE, []), (3, NO_ARCHIVE, [])],
-)
+@pytest.mark.parametrize(("keep", "archive"), [(20, ""), (0, ""), (0, NO_ARCHIVE), (3, NO_ARCHIVE)])
 @virtual
-async def test_backfill_repeats_no_run_and_warns_of_skipped_executions(
+async def test_backfill_repeats_no_run_and_runs_the_skipped_times(
     history_nodes,  # noqa: F811
-    caplog,
     keep,
     archive,
-    skipped,
 ):
     nodes = history_nodes(keep=keep, archive=archive)
     client, job_id, start_ms = await ran_around_two_gaps(nodes)
     filled = await client.backfill_job(job_id, start=start_ms, until=start_ms + 8_000)
-    assert seconds(filled.existing, start_ms) == [0, *skipped, 3, 4, 7, 8]
-    assert seconds(filled.created, start_ms) == ([5, 6] if skipped else [1, 2, 5, 6])
-    assert [one[:14] for one in filled.warnings] == (["2 of the times"] if skipped else [])
-    assert ("were skipped and will not run" in caplog.text) == bool(skipped)
+    assert seconds(filled.existing, start_ms) == [0, 3, 4, 7, 8]
+    assert (seconds(filled.created, start_ms), filled.warnings) == ([1, 2, 5, 6], [])
 
 
 @virtual
