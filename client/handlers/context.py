@@ -381,11 +381,11 @@ class _WorkerSide(HasDurable):
     def check_return(self) -> None:
         """Raise if the handler has caught its interruption, and so may have skipped work.
 
-        One that has found `stopping` set ends early on purpose. A check that has passed is final:
-        a later interruption reaches only hooks or middleware, when the work is done.
+        One that has found `stopping` or `cancelled` set returns on purpose. A check that has passed
+        is final: a later interruption reaches only hooks or middleware, when the work is done.
         """
         has_caught = _INTERRUPTION_NOTE in self.notes and _RETURNED_NOTE not in self.notes
-        if has_caught and not self._signal("stopping")._was_seen:
+        if has_caught and not any(self._signal(x)._was_seen for x in ("stopping", "cancelled")):
             cast("ExecutionContext", self).raise_if_cancelled()
         self.notes[_RETURNED_NOTE] = True
 
@@ -395,8 +395,12 @@ class _WorkerSide(HasDurable):
         if self.delivery.max_attempts > 1 or IDLE_NOTE in self.notes:  # no step is cut off
             return False
         # A cancelled job never does its work again. A release ends it, or begins its clean-up.
-        context = cast("ExecutionContext", self)
-        return not (context.cleaning_up or (self.must_stop and context.cancelled))
+        return not (self.is_cancelled or cast("ExecutionContext", self).cleaning_up)
+
+    @property
+    def is_cancelled(self) -> bool:
+        """The worker's view of `cancelled`. Reading that counts as the handler's own check."""
+        return self.must_stop and self._signal("cancelled")._is_set
 
     def has_lapsed(self) -> bool:
         """Whether the lease is lost, but the outcome is still to be reported."""
@@ -488,7 +492,7 @@ class ExecutionContext(DurableMethods, _WorkerSide):
 
     @property
     def cancelled(self) -> Signal:
-        """Set when the job is cancelled."""
+        """Set when the job is cancelled. A handler that finds it set and returns succeeds."""
         return self._signal("cancelled")
 
     @property
@@ -682,7 +686,7 @@ class ExecutionContext(DurableMethods, _WorkerSide):
         self.raise_if_lost()
         if not self.must_stop:
             return
-        if self.cancelled:
+        if self.is_cancelled:
             self.note_interruption()
             raise ExecutionCancelled("the job was cancelled")
         if self._signal("stopping")._is_set:  # `is_set` would count as the handler's own check

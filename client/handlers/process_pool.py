@@ -350,7 +350,7 @@ class _Process:
         # Only Linux can list the descendants, so elsewhere the handler is assumed to have some.
         if lost and (sys.platform != "linux" or process_tree.descendants(self._pid)):
             context.forfeit()  # the handler may return because its programs are terminated
-        cancelled = bool(context.cancelled)
+        cancelled = context.is_cancelled
         overdue = OVERDUE_NOTE in context.notes
         lapsed = context.has_lapsed()
         message = Interrupt(

@@ -48,6 +48,7 @@ from timeball.cluster.state.model.backoff import backoff_ms
 from timeball.cluster.state.model.batches import refund_if_shared
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
+from timeball.cluster.state.model.only_start import may_repeat
 from timeball.cluster.state.model.records import (
     UNCOUNTED,
     Attempt,
@@ -403,7 +404,10 @@ def result_verdict(store: Store, execution: Execution, result: bytes) -> ItemRes
     is_kept = execution.table is not None or execution.job.id in store.workflows.steps_by_job
     if len(result) <= _SMALL_RESULT or not is_kept:
         return _ACCEPTED
-    return backpressure.result_verdict(store, execution, len(result))
+    verdict = backpressure.result_verdict(store, execution, len(result))
+    if verdict is ItemResult.NO_ROOM and not may_repeat(execution, store.level):
+        return ItemResult.RESULT_REFUSED  # waiting for room means running again
+    return verdict
 
 
 def check_success(store: Store, item: Success) -> ItemResult:
@@ -476,7 +480,7 @@ def _time_out(store: Store, item: Failure) -> ItemResult:
     if attempt.outcome is _OPEN and not item.running:
         # A lost call of a batch uses no attempt, as another job may be to blame. Closing the
         # attempt first would shrink the batch size by which that is judged.
-        refund_if_shared(execution)
+        refund_if_shared(execution, store.level)
         _close_attempt(store, execution, Outcome.TIMED_OUT, item.started_ms)
         store.counters.expired += 1
         _retry_or_die(
@@ -598,7 +602,7 @@ def _expire(store: Store, job_id: int, nominal_ms: int, token: int, timed_out: b
         if attempt is not None and attempt.outcome is outcome:
             return _DUPLICATE
         return _stale_or_finished(execution, token)
-    refund_if_shared(execution)  # in a batch, another job may be to blame
+    refund_if_shared(execution, store.level)  # in a batch, another job may be to blame
     # An earlier attempt may run before its start is committed, so only the last is known unused.
     is_last = execution.attempts_used >= retry_of(execution).max_attempts
     if is_last and is_unstarted_reservation(execution):

@@ -2,6 +2,7 @@
 
 A call that loses its worker or times out does not say which of its jobs is to blame. So each such
 attempt makes the job's next batch smaller, and only an attempt that had a call to itself counts.
+A job that has only one attempt gets no next batch.
 """
 
 # Compiled with mypyc.
@@ -11,6 +12,7 @@ from __future__ import annotations
 from math import isqrt
 from typing import Final
 
+from timeball.cluster.state.model.only_start import may_repeat
 from timeball.cluster.state.model.records import Attempt, Execution, Outcome
 
 _LOST: Final = (Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)
@@ -39,8 +41,8 @@ def lost_attempts(execution: Execution) -> list[Attempt]:
     return [one for one in execution.attempts if one.outcome in _LOST][:_LOSSES_UNTIL_ALONE]
 
 
-def refund_if_shared(execution: Execution) -> None:
+def refund_if_shared(execution: Execution, level: int) -> None:
     """Do not count an attempt that is about to be lost, if another job may be to blame."""
     # Call this before the attempt is closed, so that the size is that of the call that was lost.
-    if batch_size(execution) > 1:
+    if batch_size(execution) > 1 and may_repeat(execution, level):
         execution.attempts_used = max(execution.attempts_used - 1, 0)

@@ -225,6 +225,22 @@ RULES = (
         [POISON],
     ),
     Mutant(
+        "an-only-attempt-is-refunded",
+        "The cluster refunds no attempt of a job that has only one.",
+        "cluster/state/model/only_start.py::may_repeat",
+        "retry_of(execution).max_attempts > 1",
+        "True",
+        ["test_batch_with_one_attempt_is_not_repeated_after_it_is_lost"],
+    ),
+    Mutant(
+        "an-only-attempt-is-released",
+        "A worker releases no job with one attempt whose handler has begun.",
+        "client/worker/lease.py::Lease.may_be_released",
+        "self.has_called_handler and",
+        "False and",
+        ["test_job_with_one_attempt_is_a_dead_letter_after_a_stop"],
+    ),
+    Mutant(
         "a-last-attempt-runs-before-its-start",
         "A worker runs a reserved last attempt only after its start is committed.",
         "client/worker/slots.py::needs_committed_start",

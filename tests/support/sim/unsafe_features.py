@@ -150,8 +150,8 @@ FEATURE_BUGS = (
         "lost-batch-uses-every-attempt",
         "A lost attempt that shared its call is not counted.",
         "cluster/state/model/batches.py::refund_if_shared",
-        "if batch_size(execution) > 1:",
-        "if False:",
+        "if batch_size(execution) > 1 and",
+        "if False and",
     ),
     Mutant(
         "failed-call-fails-every-job",

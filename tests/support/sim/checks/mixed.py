@@ -36,6 +36,7 @@ from timeball.cluster.state.model.records import (
     Outcome,
     limits_of,
     payload_of,
+    retry_of,
 )
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus
 
@@ -300,12 +301,13 @@ class MixedChecker:
                     self._violated(f"job_time: {run} had {had_ms} of {allowed_ms} ms after {other}")
 
     def _check_blame(self, run: Tracked) -> None:
-        """A good item of a batch dies only of an attempt that it has lost alone."""
+        """A good item of a batch dies only of an attempt that it lost alone, or its only one."""
         one, kind = run.execution, run.payload["args"]["program"]["steps"][-1][0]
         outcomes = [attempt.outcome for attempt in one.attempts]
         if one.state is ExecutionState.SUCCEEDED and kind in ("die", "fail"):
             self._violated(f"job_result: {run} has succeeded, although its item fails")
-        if one.state is ExecutionState.DEAD and kind not in ("die", "fail"):
+        may_be_halved = retry_of(one).max_attempts > 1
+        if one.state is ExecutionState.DEAD and kind not in ("die", "fail") and may_be_halved:
             was_alone = sum(x in _LOST for x in outcomes) >= 3 or len(outcomes) < one.latest.number
             if not (was_alone and outcomes[-1] in _LOST):
                 self._violated(f"batch_blame: {run} has died of {[x.name for x in outcomes]}")

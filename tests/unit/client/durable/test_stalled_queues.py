@@ -11,8 +11,9 @@ from timeball.cluster.state.schema.operations import SetBudget
 from timeball.cluster.state.schema.settings import Budget
 
 QUEUE = "default"
-once = task(retry=Retry(max_attempts=1))
-"""Waiting for room must cost no attempt."""
+LATE = timedelta(days=9)
+once = task(retry=Retry(max_attempts=2, initial_delay=LATE, max_delay=LATE))
+"""Waiting for room must cost no attempt. The second one would come too late for any test."""
 
 
 @pytest.fixture
@@ -260,6 +261,17 @@ async def test_follow_ups_for_which_the_cluster_has_no_room_use_no_attempt(clust
         assert group.dispatcher.stalled_for_ms(QUEUE)
         await client.update_queue(QUEUE, max_bytes=300_000)
         assert await results([job], 600) == [None]
+
+
+async def test_job_with_one_attempt_fails_rather_than_run_again_for_its_follow_ups(cluster):
+    client = cluster.client()
+    await cluster._node.group.commit.propose(SetBudget(Budget(400_000)))
+    await client.update_queue(QUEUE, max_bytes=10_000)
+    job = await split.with_options(retry=Retry(max_attempts=1)).submit(client, [200])
+    async with Worker(client, tasks=[split]):
+        await cluster.advance(minutes=1)
+    view = await client.execution(job.id)
+    assert (view.state, len(view.attempts)) == ("dead", 1)
 
 
 async def test_added_steps_that_are_uploaded_in_parts_may_exceed_the_quota(cluster):

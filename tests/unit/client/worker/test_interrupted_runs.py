@@ -201,3 +201,33 @@ async def test_durable_job_with_one_attempt_is_handed_over_only_between_steps(
     async with Worker(cluster.client(), tasks=app):
         await cluster.run_until_idle()
     assert (await job.state(), paid) == (state, [0] if state == "dead" else [0, 1])
+
+
+@pytest.mark.parametrize("how", ["worker dies", "timeout"])
+async def test_batch_with_one_attempt_is_not_repeated_after_it_is_lost(cluster, how):
+    work, failures = Import("async batch", (), retry=ONCE, timeout=5 * SECOND), []
+    work.app.on_failure(failures.append)
+    jobs = await work.enqueue()
+    if how == "worker dies":
+        await cluster.client().claim(worker="doomed", batches=True, wait_ms=5_000)
+    async with Worker(cluster.client(), tasks=work.app):
+        await cluster.advance(60 * SECOND)
+    assert {await job.state() for job in jobs} == {"dead"}
+    assert len(work.starts) == len(failures) == (2 if how == "timeout" else 0)
+
+
+async def test_repeated_notice_of_a_cancellation_is_no_check_of_the_task(cluster):
+    app = App("shop")
+
+    @app.task
+    async def careless() -> None:
+        for _ in range(5):  # several heartbeats
+            with contextlib.suppress(BaseException):
+                await asyncio.sleep(1)
+
+    job = await careless.aenqueue()
+    async with Worker(cluster.client(), tasks=app, lease_ms=1_500):
+        await cluster.advance(SECOND / 2)
+        await job.cancel()
+        await cluster.advance(9 * SECOND)
+    assert await job.state() == "cancelled"

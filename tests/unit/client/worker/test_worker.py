@@ -325,13 +325,13 @@ def test_a_cancelled_job_is_released_so_that_it_ends_cancelled(kit) -> None:
     kit.run(scenario())
 
 
-def test_handler_that_finishes_despite_cancellation_is_reported_as_completed(kit) -> None:
+def test_handler_that_checks_its_cancellation_and_finishes_is_reported_as_completed(kit) -> None:
     async def scenario() -> None:
         async def handler(context):
             try:
                 await asyncio.Event().wait()
             except asyncio.CancelledError:
-                return "done anyway"
+                return "done anyway" if context.cancelled else None
 
         async def cancel(seen):
             return kit.beats(seen, "cancel_requested")

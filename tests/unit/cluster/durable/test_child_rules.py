@@ -14,7 +14,13 @@ from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema import bulk, durable
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.create_result import CreateStatus
-from timeball.cluster.state.schema.definitions import Debounce, Every, Options, Timetable
+from timeball.cluster.state.schema.definitions import (
+    Debounce,
+    Every,
+    Options,
+    RetryPolicy,
+    Timetable,
+)
 from timeball.cluster.state.schema.durable import CheckpointStatus, WriteStatus
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult, TriggerStatus
 from timeball.cluster.state.schema.settings import Budget, QueueChange
@@ -319,6 +325,14 @@ def test_overdraft_passes_to_the_child_of_its_holder_and_is_bounded(driver, monk
     assert driver.complete(child, bytes(90_000)) is ItemResult.NO_ROOM
     assert child.attempts_used == 0
     assert driver.complete(child, bytes(9_000)) is ItemResult.ACCEPTED
+
+
+def test_child_with_one_attempt_fails_rather_than_run_again_for_room(driver, monkeypatch):
+    monkeypatch.setattr(overdraft, "OVERDRAFT_BYTES", 10_000)
+    _, child = waiting_parent(driver, retry=RetryPolicy(max_attempts=1))
+    driver.apply(op.SetBudget(Budget(driver.machine.memory.used)))
+    assert driver.complete(child, bytes(90_000)) is ItemResult.RESULT_REFUSED
+    assert child.state is ExecutionState.DEAD
 
 
 def test_childs_error_that_is_cut_at_a_full_budget_is_marked():
