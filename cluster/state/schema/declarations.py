@@ -55,17 +55,21 @@ class Declaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The name that its schedule got, if it was removed by a move (level 23)."""
     may_move_back: bool = False
     """Whether that move was no prune's, so that this queue may yet turn out to be a region."""
+    app_queue: str = ""
+    """The default queue of its app, which tells two deployments of one app apart (level 23)."""
 
     def stored(self) -> tuple[object, ...]:
         """Return the fields as snapshots store them: without the trailing defaults."""
         # Here and below, the same state must give the same bytes as in a release without these
         # fields.
         fields = msgspec.structs.astuple(self)
-        if self.moved_to or self.may_move_back:
+        if self.app_queue:
             return fields
+        if self.moved_to or self.may_move_back:
+            return fields[:-1]
         if self.resume_ms:
-            return fields[:-2]
-        return fields[:-4] if self.pause is None else fields[:-3]
+            return fields[:-3]
+        return fields[:-5] if self.pause is None else fields[:-4]
 
     def is_valid(self) -> bool:
         """Check the limits."""
@@ -73,7 +77,7 @@ class Declaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
             0 < len(self.name) <= MAX_QUEUE_CHARS
             and 0 < len(self.queue) <= MAX_QUEUE_CHARS
             and len(self.module) <= MAX_MODULE_CHARS
-            and len(self.moved_to) <= MAX_QUEUE_CHARS
+            and max(len(self.moved_to), len(self.app_queue)) <= MAX_QUEUE_CHARS
             and len(self.pause or "") <= MAX_REASON_CHARS
             and len(self.fingerprint) <= MAX_FINGERPRINT_CHARS
             and len(self.superseded) <= MAX_SUPERSEDED

@@ -139,7 +139,8 @@ def test_prune_removes_only_what_this_code_has_declared(product):
         product.python("second.py", ON="of-script")
         product.python("main.py", ON="of-app", APP="blog")
         others = {"of-script", "of-app"}
-        assert "no longer declares it" in product.python("main.py", ON="a")
+        assert product.python("main.py", ON="a") == ""
+        assert [x.name for x in client.schedules() if x.job.timetable.stopped] == ["default.b"]
         assert declared() == {"a", "b"} | others
         for names in ("a", "a b", "a"):
             assert product.python("main.py", "prune", ON=names) == ""

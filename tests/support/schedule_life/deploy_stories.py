@@ -83,6 +83,7 @@ class Story:
         self.log.append(f"{self.now_s}: {region} starts {fleet}")
         worker = HostedWorker(self.api).among(tasks)
         worker.serve_tasks([task for task in tasks if task.queue[-1] in queues])
+        worker.declarer.modules = sorted(modules)
         self.workers[fleet] = await worker.__aenter__()
         await worker.declarer.wait_until_settled()
         self.regions[region].fleets.append(fleet)

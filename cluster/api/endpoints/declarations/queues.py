@@ -28,6 +28,6 @@ def _subjects(body: messages.QueueDeclarations) -> Subjects:
     problems=(NotFound, Conflict),
 )
 async def declare_queues(call: ApiCall) -> messages.SchedulesDeclared:
-    """Any of these roles may confirm a declaration. Only `admin` may change a queue."""
+    """Any of these roles may confirm a declaration. Changing one needs `work`."""
     reconciled = await declare(call, reconcile_limits, _subjects)
     return messages.SchedulesDeclared(reconciled.results)

@@ -171,9 +171,12 @@ class Moves:
     def is_of_deployment(self, known: Declaration, job: Job) -> bool:
         """Return whether a schedule's app had the same default queue as the request's has."""
         app = app_of_module(known.module)
-        app_queues = self._body.app_queues or {}
+        app_queue = (self._body.app_queues or {}).get(app)
+        if app_queue == known.app_queue:
+            return True
+        # Only a put records it. Its task has it too, unless another deployment has taken the task.
         task = lookups.declared(self._state, job.options.task, app, known.queue)
-        return task is not None and app_queues.get(app) == lookups.app_queue_of(task)
+        return task is not None and app_queue == lookups.app_queue_of(task)
 
     def _left_by(self, module: str) -> dict[str, list[tuple[Declaration, Job]]]:
         """Return the jobs that a module no longer declares, by task."""

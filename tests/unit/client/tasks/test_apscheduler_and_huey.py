@@ -151,7 +151,8 @@ def test_deleted_schedules(tmp_path):
         for prune in (False, True):
             with shop(None, ran).running(prune=prune):
                 cluster.advance(days=1)
-    assert ran == ["Thu 03:00"]
+            assert len(list(cluster.client().schedules())) == (0 if prune else 1)
+    assert ran == []
 
 
 def test_calling_a_task(timeball_recording):

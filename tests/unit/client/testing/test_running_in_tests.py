@@ -103,7 +103,10 @@ def test_worker_prunes_only_at_its_start(load, timeball_sync_cluster):
         with load(HOURLY).app.running():
             pass
         timeball_sync_cluster.advance(hours=1)
-    assert old.events.count(0) == 1
+    [schedule] = timeball_sync_cluster.client().schedules()
+    assert schedule.job.timetable.stopped
+    with load(HOURLY).app.running():
+        pass
     timeball_sync_cluster.advance(hours=1)  # this run waits, and must not start
     with (restarted := load()).app.running(prune=True):
         timeball_sync_cluster.advance(hours=1)
