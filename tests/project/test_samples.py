@@ -39,7 +39,9 @@ def test_samples_have_their_imports(page, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("page", [page for page in PAGES if page not in WITH_SERVICES])
 def test_samples_run_and_print_what_the_page_shows(page, tmp_path):
-    command = [sys.executable, "-P", "-Werror::UserWarning", samples.__file__, PAGES[page]]
+    # A page's modules are imported again and again, which leaves their database engines unclosed.
+    warnings = ("-Werror", "-Wignore::ResourceWarning")
+    command = [sys.executable, "-P", *warnings, samples.__file__, PAGES[page]]
     no_cluster = {"TIMEBALL_URLS": "http://127.0.0.1:1"}
     subprocess.run(command, cwd=tmp_path, env=os.environ | no_cluster, check=True)
 

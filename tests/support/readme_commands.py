@@ -48,6 +48,7 @@ class Reader:
         self.variables = {
             "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
             "HOME": str(home),
+            "PYTHONWARNINGS": "error::UserWarning",
         }
         self._started = []
 

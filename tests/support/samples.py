@@ -72,11 +72,13 @@ def import_apps(files: list[str]) -> list:
 
 
 def run_script(name: str, apps: list, shown: str) -> None:
+    from timeball.client.runtime.mistakes import reporting_to_test
     from timeball.testing import SyncVirtualCluster
 
     output = io.StringIO()  # what tasks print is in the worker's terminal
     with (
         mock.patch.dict(os.environ, TIMEBALL_STORE="dev-store"),  # as `timeball dev` has one
+        reporting_to_test(has_workers=True),  # a retry would hide a warning in a task
         SyncVirtualCluster(tasks=apps, patience_s=60, check_replays=True),
     ):
         runpy.run_path(name, {"print": partial(print, file=output)}, "__main__")

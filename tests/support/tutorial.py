@@ -69,6 +69,7 @@ class Reader:
         self.environment = {
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
             "PYTHONPATH": str(patient_nodes.DIRECTORY),
+            "PYTHONWARNINGS": "error::UserWarning",
             "BROWSER": "true",
         }
         self.exported = {"first": {}, "second": {}}

@@ -8,6 +8,12 @@ from support.api_keys import APP, WORKER
 
 
 @pytest.fixture
+def _warnings_are_errors(monkeypatch):
+    """Apply to the programs that a test starts. All of Timeball's warnings are of this class."""
+    monkeypatch.setenv("PYTHONWARNINGS", "error::UserWarning")
+
+
+@pytest.fixture
 def start(shared_cluster, tmp_path):
     """Start a program in the background. After the test it is stopped and its log shown.
 

@@ -5,6 +5,8 @@ import re
 import sys
 from pathlib import Path
 
+import pytest
+
 from support import samples
 from support.api_keys import ADMIN, APP, READER, WORKER, real_worker
 from support.building import ROOT
@@ -13,6 +15,8 @@ from timeball.client import NonRetryable
 
 CLIENT = ROOT / "docs/guides/client.md"
 WORKERS = ROOT / "docs/guides/workers.md"
+
+pytestmark = pytest.mark.usefixtures("_warnings_are_errors")
 
 
 def test_scripts_print_what_the_guide_shows(start, shared_cluster, tmp_path):

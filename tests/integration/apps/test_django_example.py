@@ -25,6 +25,8 @@ GUNICORN = Path(sys.executable).with_name("gunicorn")
 SQLITE = {"PYTHONPATH": str(EXAMPLE), "PGDATABASE": "", "SENTRY_DSN": ""}
 GOOD_CARD, DECLINED_CARD = "4242424242424242", "4000000000000002"
 
+pytestmark = pytest.mark.usefixtures("_warnings_are_errors")
+
 
 @pytest.fixture
 def on_postgres(database):

@@ -25,6 +25,8 @@ from timeball.cluster.dev.local_cluster import free_ports
 BIN = Path(sys.executable).parent
 EXAMPLES = ROOT / "examples"
 
+pytestmark = pytest.mark.usefixtures("_warnings_are_errors")
+
 
 def fetch(port, path, body=None, content_type="application/json", method=None):
     headers = {"Content-Type": content_type, "User": "ann"}

@@ -151,6 +151,20 @@ async def test_former_value_is_hidden_after_an_edit(how):
     assert (whole.payload["args"]["card"], whole.concurrency_key) == (OTHER, f"card:{CARD}")
 
 
+@virtual
+async def test_former_value_is_hidden_after_a_put_that_repeats_its_keys():
+    client = (await AuthNodes().start()).client()
+    put = partial(client.put_job, "renew", schedule=Every(interval_ms=10**7), **KEYS)
+    job_id = (await put(payload=CALL)).job_id
+    assert (await put(payload=CALL)).status == "unchanged"
+    for status in ("changed", "unchanged"):
+        assert (await put(payload=CALL | {"args": {"card": OTHER}})).status == status
+        view = await client.job(job_id)
+        assert (view.concurrency_key, view.partition_key) == ("***", "eu")
+        assert CARD not in repr(view)
+    assert (await client.job(job_id, show_sensitive=True)).concurrency_key == f"card:{CARD}"
+
+
 @pytest.mark.parametrize("how", ["rerun", "update"])
 @virtual
 async def test_edit_that_keeps_the_value_keeps_its_keys_and_tags(how):
