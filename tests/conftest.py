@@ -19,6 +19,8 @@ from hypothesis.internal.conjecture import providers
 from support import patient_nodes
 from support.real_clusters import RealCluster
 from timeball.client.api.base import wall_ms
+from timeball.client.handlers.durable_methods import STRICT_NOTE
+from timeball.client.testing.replay_check import ReplayChecks
 from timeball.client.testing.virtual_time import VirtualTime
 from timeball.cluster.dev import local_cluster
 
@@ -186,3 +188,20 @@ def pytest_runtest_makereport():
         (title, text.encode(errors="backslashreplace").decode()) for title, text in report.sections
     ]
     return report
+
+
+@pytest.fixture(autouse=True)
+def no_extra_replays(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These tests count replays and attempts, so by default a mismatch only fails its attempt.
+
+    A test of the clusters' own default overrides this fixture.
+    """
+    wrap = ReplayChecks.wrap
+
+    def without_replay(checks, handler, context):
+        if checks._check_replays is not None:
+            return wrap(checks, handler, context)
+        context.notes[STRICT_NOTE] = True
+        return handler
+
+    monkeypatch.setattr(ReplayChecks, "wrap", without_replay)

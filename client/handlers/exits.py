@@ -20,10 +20,11 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet, finalize, ref
 
 from timeball.client.handlers.context import CURRENT
-from timeball.client.handlers.durable_methods import SCOPE, Scope
+from timeball.client.handlers.durable_methods import INSIDE, SCOPE, Scope
 
 TICKS = count()
 """Orders the timers, the tasks and the durable calls of handlers."""
+_MAX_PATH = 60
 
 
 class TaskOrigin(NamedTuple):
@@ -36,6 +37,8 @@ class TaskOrigin(NamedTuple):
     parent: ref[asyncio.Task[Any]]
     tick: int
     scope: Scope | None = None
+    path: str = ""
+    """Names it in every replay: "2.1." is the first task of the handler's second. "": unknown."""
 
 
 class TaskFamily(WeakSet[asyncio.Task[Any]]):
@@ -43,6 +46,20 @@ class TaskFamily(WeakSet[asyncio.Task[Any]]):
 
     steps = 0
     """How often one of them has begun, been resumed or been cancelled."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._started: WeakKeyDictionary[asyncio.Task[Any], int] = WeakKeyDictionary()
+
+    def next_path(self, parent: asyncio.Task[Any], origin: TaskOrigin | None) -> str:
+        """Return the `path` of a task that `parent` starts. The handler's own has no `origin`."""
+        # A replay skips a checkpoint's function, so its tasks must not be counted.
+        if INSIDE.get() is not None:
+            return ""
+        if origin is not None and not 0 < len(origin.path) < _MAX_PATH:
+            return ""
+        self._started[parent] = number = self._started.get(parent, 0) + 1
+        return f"{'' if origin is None else origin.path}{number}."
 
 
 ORIGINS: WeakKeyDictionary[asyncio.Task[Any], TaskOrigin] = WeakKeyDictionary()
@@ -121,9 +138,10 @@ class _TaskFactory:
             root = ref(parent) if origin is None else origin.root
             context = options.get("context")
             scope = SCOPE.get() if context is None else context.get(SCOPE)
-            ORIGINS[task] = TaskOrigin(root, ref(parent), tick, scope)
             if (family := FAMILIES.get(first := root() or parent)) is None:
                 family = FAMILIES[first] = TaskFamily()
+            path = family.next_path(parent, origin)
+            ORIGINS[task] = TaskOrigin(root, ref(parent), tick, scope, path)
             family.add(task)
             contained.family = family
         return task

@@ -84,8 +84,9 @@ class VirtualCluster:
         patience: How long, in real time, virtual time stays frozen for a handler in a thread or
             process, or for an `elsewhere` block. Default: 5 s. `patience_s` takes it in seconds.
         temporary_store: Use a temporary directory in place of the store that is configured.
-        check_replays: Replay each durable task once more when it returns, and fail the test with
-            `ReplayDiffers` if the replay makes other calls or passes other values.
+        check_replays: By default, each durable task is replayed once more when it returns, and
+            a replay that would park its run raises `CheckpointMismatch`. True also compares times,
+            floats, enqueues and results. With false, runs are parked as in production.
         on_startup: Hooks to call when the cluster opens, such as a lifespan; see `run_worker`.
         on_shutdown: Hooks to call when it closes, in reverse order.
 
@@ -107,7 +108,7 @@ class VirtualCluster:
         patience: timedelta | None = None,
         patience_s: float | None = None,
         temporary_store: bool = True,
-        check_replays: bool = False,
+        check_replays: bool | None = None,
         on_startup: Sequence[Hook] = (),
         on_shutdown: Sequence[Hook] = (),
     ) -> None:

@@ -69,8 +69,9 @@ class RecordingCluster:
         queues: The only queues that the cluster serves. Default: any queue.
         seed: Seeds the cluster's randomness. The jitter of retries also depends on the time, so
             repeatable retries need `start`.
-        check_replays: Replay each durable task once more when it returns, and fail the test with
-            `ReplayDiffers` if the replay makes other calls or passes other values.
+        check_replays: By default, each durable task is replayed once more when it returns, and
+            a replay that would park its run raises `CheckpointMismatch`. True also compares times,
+            floats, enqueues and results. With false, runs are parked as in production.
         on_startup: Hooks to call when the cluster opens, such as a lifespan; see `run_worker`.
             Async tasks then always run in the event loop of these hooks.
         on_shutdown: Hooks to call when it closes, in reverse order.
@@ -88,7 +89,7 @@ class RecordingCluster:
         start: Instant | None = None,
         queues: Sequence[str] | None = None,
         seed: int = 0,
-        check_replays: bool = False,
+        check_replays: bool | None = None,
         on_startup: Sequence[Hook] = (),
         on_shutdown: Sequence[Hook] = (),
     ) -> None:

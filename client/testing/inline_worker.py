@@ -88,7 +88,7 @@ class Rules(NamedTuple):
     immediate: bool
     retry: bool
     raise_errors: bool
-    check_replays: bool = False
+    check_replays: bool | None = None
 
 
 class InlineWorker:

@@ -1,4 +1,6 @@
-"""`check_replays=True`: replays a durable task in memory when it returns, and compares the runs.
+"""Replays a durable task in memory when it returns, and fails its test if a cluster would park it.
+
+With `check_replays=True` the check is *exact*: it also compares what the rule of replays lets pass.
 
 The check wraps the handler, so it runs where the handler does: in a task, a thread or a process.
 """
@@ -9,7 +11,8 @@ import asyncio
 import copy
 import reprlib
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from contextvars import copy_context
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
@@ -18,7 +21,9 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.client.durable.dry_replay import Replay, dry_replay, dry_replay_blocking
+from timeball.client.durable.errors import CheckpointMismatch
 from timeball.client.durable.record.calls import DurableCall
+from timeball.client.durable.replay.catch_up import END
 from timeball.client.durable.run import DurableRun
 from timeball.client.handlers.context import ExecutionContext, NonRetryable
 from timeball.client.handlers.durable_methods import STRICT_NOTE
@@ -37,8 +42,8 @@ _REPLAY_WARNINGS = tuple(
 )
 
 
-class ReplayDiffers(AssertionError):
-    """With `check_replays=True`: the replay of a task has made other calls than the task itself.
+class ReplayDiffers(CheckpointMismatch, AssertionError):
+    """The extra replay of a task in a test has made other calls than the task itself.
 
     If no call in the test has raised it, the cluster raises it when it closes.
     """
@@ -47,18 +52,20 @@ class ReplayDiffers(AssertionError):
 class ReplayChecks:
     """The checks of one test cluster."""
 
-    def __init__(self, is_enabled: bool) -> None:
-        self._is_enabled = is_enabled
+    def __init__(self, check_replays: bool | None) -> None:
+        self._check_replays = check_replays
         self._notes: list[dict[str, Any]] = []
 
     def wrap(self, handler: HandlerSpec, context: ExecutionContext) -> HandlerSpec:
         """Return the handler to call for an attempt."""
-        if not self._is_enabled:
+        if self._check_replays is False:
             return handler
         # The error only fails the job, which a test may never look at. The note outlasts it.
         self._notes.append(context.notes)
         checked = _checked_async if handler.run_in == "loop" else _checked_plain
-        return handler._replace(function=partial(checked, handler.function))
+        return handler._replace(
+            function=partial(checked, handler.function, bool(self._check_replays))
+        )
 
     def raise_unseen(self, seen: Iterable[BaseException] = ()) -> None:
         """Fail a test that has not looked at the job whose replay differs."""
@@ -68,22 +75,26 @@ class ReplayChecks:
                 raise ReplayDiffers(notes[_NOTE])
 
 
-def _checked_plain(function: Handler, context: ExecutionContext) -> object:
-    check = _Check(context, None)
-    result = function(context)
-    if (again := check.prepare(result)) is not None:
+def _checked_plain(function: Handler, is_exact: bool, context: ExecutionContext) -> object:
+    check = _Check(context, None, is_exact)
+    with _without_retry(context):
+        result = function(context)
+        again = check.prepare(result)
+    if again is not None:
         # The replay's context variables must not replace those of the real attempt.
         copy_context().run(dry_replay_blocking, function, again, check)
         check.judge()
     return result
 
 
-async def _checked_async(function: Handler, context: ExecutionContext) -> object:
-    check = _Check(context, asyncio.current_task())
+async def _checked_async(function: Handler, is_exact: bool, context: ExecutionContext) -> object:
+    check = _Check(context, asyncio.current_task(), is_exact)
     clock = asyncio.get_running_loop().time
     began_s = clock()
-    result = await function(context)
-    if (again := check.prepare(result)) is not None:
+    with _without_retry(context):
+        result = await function(context)
+        again = check.prepare(result)
+    if again is not None:
         handler = HandlerSpec(function, "loop")
         replaying = dry_replay(handler, (), context=again, plain=asyncio.to_thread, replay=check)
         check.task = task = asyncio.Task(replaying)
@@ -96,6 +107,18 @@ async def _checked_async(function: Handler, context: ExecutionContext) -> object
             task.cancel()
         check.judge()
     return result
+
+
+@contextmanager
+def _without_retry(context: ExecutionContext) -> Iterator[None]:
+    """Make a real replay that differs end its job, so that the test learns of it at once."""
+    try:
+        yield
+    except BaseException:
+        run = context.durable
+        if isinstance(run, DurableRun) and run.mismatch is not None:
+            NonRetryable.mark(run.mismatch)
+        raise
 
 
 class _Call(NamedTuple):
@@ -121,8 +144,11 @@ class _ReplayContext(ExecutionContext):
 class _Check(Replay):
     """Records one call of a handler, and compares its replay with it."""
 
-    def __init__(self, context: ExecutionContext, task: asyncio.Task[Any] | None) -> None:
+    def __init__(
+        self, context: ExecutionContext, task: asyncio.Task[Any] | None, is_exact: bool
+    ) -> None:
         super().__init__()
+        self._is_exact = is_exact
         self.task = task
         self.differences: list[tuple[str, str]] = []
         """The user's line, if it is known, and what the replay does there."""
@@ -132,8 +158,7 @@ class _Check(Replay):
         self._expected: object = None
         payload, step = copy.deepcopy((context.payload, context.step))  # the task may change them
         self._again = _ReplayContext(replace(context.delivery, payload=payload, step=step))
-        # With unchanged code, a replay that differs would otherwise go on with a warning.
-        context.notes[STRICT_NOTE] = self._again.notes[STRICT_NOTE] = True
+        context.notes[STRICT_NOTE] = True
         access = context.worker_access
         assert access is not None
         # The replay's progress must not be reported as the job's.
@@ -167,10 +192,13 @@ class _Check(Replay):
             return None
         run = self._watched(context.start_durable())
         run.check()
-        self._expected = _as_stored(result)
+        if self._is_exact:
+            self._expected = _as_stored(result)
         checkpoints = run.checkpoints_for_replay()
         self._finished = [each.name for each in checkpoints if each.status != "pending"]
         again.delivery = replace(again.delivery, durable=replace(table, checkpoints=checkpoints))
+        if not self._is_exact:
+            return again
         enqueues = context.enqueues()
         if enqueues.has_unlogged_thread:
             self._fail("", f"would repeat enqueues: {'; '.join(context.warnings or ())}")
@@ -178,6 +206,8 @@ class _Check(Replay):
 
     def note_call(self, call: DurableCall) -> None:
         super().note_call(call)
+        if not self._is_exact:
+            return
         made = self._made.get(call.name)
         own = self._describe(call, self._again)
         if made is None and not is_internal(call.name):
@@ -186,6 +216,9 @@ class _Check(Replay):
             self._stop(own.line, f"calls {call.name!r} with {own.inputs} instead of {made.inputs}")
 
     def note_change(self) -> None:
+        super().note_change()
+        if not self._is_exact:
+            return
         line = user_line(self._again, self.task)
         self._stop(line, "makes an enqueue, a message or another change that the task has not made")
 
@@ -196,15 +229,24 @@ class _Check(Replay):
 
     def judge(self) -> None:
         """Raise the first difference."""
+        if not self._is_exact:
+            if self.mismatch is not None:
+                self._raise(str(self.mismatch))
+            return
         if self.differences:
             self._fail(*self.differences[0])
-        if self.error is not None:
+        # At the task's end, the call that is left out has the more useful line.
+        if self.mismatch is not None and self.mismatch.new != END.words:
+            self._raise(str(self.mismatch))
+        if self.error is not None and self.mismatch is None:
             cause = original_error(self.error)
             self._fail("", f"raises {type(cause).__name__}: {cause}", cause)
         replayed = {call.name for call in self.calls}
         for name in self._finished:
             if name in self._made and name not in replayed:
                 self._fail(self._made[name].line, f"does not call {name!r}")
+        if self.mismatch is not None:
+            self._raise(str(self.mismatch))
         for line, text in self._again.replay_warnings:
             self._fail(line, f"causes a warning: {text}")
         if self.suspension is not None:
@@ -219,10 +261,14 @@ class _Check(Replay):
         if not line and names:
             line = f"after {self._made[names[-1]].line}"
         name = self._context.delivery.task or self._context.queue
-        self._context.notes[_NOTE] = text = (
+        text = (
             f"{line}: the replay of {name!r} {what}. A replay skips the functions of checkpoints "
             "and repeats all other code, so get whatever may change from a checkpoint's value"
         ).removeprefix(": ")
+        self._raise(text, cause)
+
+    def _raise(self, text: str, cause: BaseException | None = None) -> NoReturn:
+        self._context.notes[_NOTE] = text
         # A retry would replay the stored calls, and could succeed and hide the difference.
         NonRetryable.mark(error := ReplayDiffers(text))
         raise error from cause

@@ -51,7 +51,7 @@ class SyncVirtualCluster:
         patience: timedelta | None = None,
         patience_s: float | None = None,
         temporary_store: bool = True,
-        check_replays: bool = False,
+        check_replays: bool | None = None,
         on_startup: Sequence[Hook] = (),
         on_shutdown: Sequence[Hook] = (),
     ) -> None:

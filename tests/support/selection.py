@@ -117,6 +117,7 @@ TIERS = {
         *_of("raft/test_raft_scenarios.py", "every_set_of_one_way_cuts damage_to_any_file"),
         "integration/deployment/test_checklist.py::test_an_outage_of_all_nodes",
         "compatibility/golden/test_golden.py::test_tracked_state_size",
+        *_of("compatibility/live_data/test_generated_tasks.py", "1000_ 300_"),
         "unit/client/agents/test_deploys.py::test_an_incompatible_deploy_fails_until",
         "unit/client/agents/test_langgraph.py::test_200_turns",
         "unit/client/agents/test_pydantic_ai.py::test_200_turns",

@@ -159,6 +159,12 @@ def root_of(task: Task) -> Task:
     return (origin and origin.root()) or task
 
 
+def path_of(task: Task | None) -> str:
+    """Return what names a task that a handler has started, in every replay; else ""."""
+    origin = None if task is None else ORIGINS.get(task)
+    return "" if origin is None else origin.path
+
+
 def is_alone(branch: object) -> bool:
     """Whether this is a handler's own task, and all tasks that it has started have ended."""
     if not isinstance(branch, asyncio.Task) or root_of(branch) is not branch:

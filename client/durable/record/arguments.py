@@ -1,8 +1,9 @@
 """Compares the arguments of a replay's calls with those that they were stored for.
 
-A call's hash leaves out times, floats and objects, which correct code may compute again (see
-`hashes`). A date counts where it is the item of a loop: where nothing else tells the calls of one
-name apart. Today's date is the same in all of them, so it never counts.
+A step's function may be renamed, so its arguments are compared under the name that it had (see
+`origins`). A call's hash leaves out times, floats and objects, which correct code may compute again
+(see `hashes`). A date counts where it is the item of a loop: where nothing else tells the calls of
+one name apart. Today's date is the same in all of them, so it never counts.
 
     $tried-…     this call has used its idempotency key and has raised; it has the call's hash
     $exact-…     by name, the hash of a call's dates; by "$" and the name, its canonical hashes
@@ -10,12 +11,14 @@ name apart. Today's date is the same in all of them, so it never counts.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
+from itertools import count, takewhile
 from typing import Any
 
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.differences import Differences, in_words
+from timeball.client.durable.record.origins import function_of
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import UNCHECKED_HASH
@@ -53,6 +56,8 @@ class Arguments:
         """The names whose calls differ in their hashes, so that their dates do not matter."""
         self._other_dates: dict[str, DurableCall] = {}
         """By scoped name, the first call that was stored with other dates."""
+        self._functions: dict[str, set[str]] = {}
+        """By scoped name, the functions of its stored calls."""
 
     def note_call(self, call: DurableCall, inputs: Sequence[Any]) -> None:
         """Record that the task makes a call that has a hash. Park the run if it differs."""
@@ -80,9 +85,24 @@ class Arguments:
         # Another kind is reported by `CallRunner`. An agent's calls have the hash 0.
         if earlier.call_hash in (call.call_hash, 0, UNCHECKED_HASH) or earlier.kind != call.kind:
             return True
-        # A deploy may have renamed the child's task, which the stored hash names as it was.
-        forms = under_all_names(inputs) if call.kind == "call" else [inputs]
+        forms: Iterable[Sequence[Any]] = [inputs]
+        if call.kind == "call":
+            # A deploy may have renamed the child's task, which the stored hash names as it was.
+            forms = under_all_names(inputs)
+        elif call.function_name and not self._is_of_other_repeat(call):
+            forms = [inputs, [function_of(earlier, call), *inputs[1:]]]
         return any(self._has_same_fields(call, form, earlier) for form in forms)
+
+    def _is_of_other_repeat(self, call: DurableCall) -> bool:
+        """A function that its name is stored with is not renamed, but has changed its place."""
+        given = call.scoped_name
+        if given not in self._functions:
+            names = (given if number == 1 else f"{given}#{number}" for number in count(1))
+            repeats = map(
+                self._table.delivered.get, takewhile(self._table.delivered.__contains__, names)
+            )
+            self._functions[given] = {function_of(each, call) for each in repeats if each}
+        return call.function_name in self._functions[given]
 
     def _has_same_fields(
         self, call: DurableCall, inputs: Sequence[Any], earlier: Checkpoint

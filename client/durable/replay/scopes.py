@@ -55,9 +55,9 @@ class Scopes:
         return list(self._open.values())
 
     @property
-    def has_passive(self) -> bool:
-        """Whether a passive scope is open."""
-        return any(scope.is_passive for scope in list(self._open))
+    def passive_paths(self) -> tuple[str, ...]:
+        """The prefixes of the calls in the open passive scopes."""
+        return tuple(f"{scope.path}/" for scope in list(self._open) if scope.is_passive)
 
     def branch_of(self, scope: Scope | None) -> object:
         """Return the asyncio task or the thread that has entered a scope, if it is open."""

@@ -176,6 +176,7 @@ def worker_checkpoint(
         message_id=reply[1] if reply else checkpoint.message_id,
         # A value was created at `end_ms`, so the worker needs no second time.
         created_ms=0 if checkpoint.kind is CheckpointKind.VALUE else checkpoint.created_ms,
+        origin=checkpoint.origin,
     )
 
 

@@ -163,7 +163,12 @@ def reopen(store: Store, execution: Execution, checkpoint: Checkpoint, uses: Use
     """Make an `ACQUIRE` pending again."""
     table = tables.table_of(store, execution)
     head = checkpoint.name, checkpoint.kind, CheckpointStatus.PENDING, checkpoint.created_ms
-    pending = Checkpoint(*head, call_hash=checkpoint.call_hash, acquisition=Acquisition(uses))
+    pending = Checkpoint(
+        *head,
+        call_hash=checkpoint.call_hash,
+        origin=checkpoint.origin,
+        acquisition=Acquisition(uses),
+    )
     table.put(pending)
     table.recent_failures = [name for name in table.recent_failures if name != pending.name]
     store.recharge(execution)

@@ -556,7 +556,7 @@ def _is_indexed_once(checkpoint: Checkpoint) -> bool:
 
 def checkpoint_bytes(checkpoint: Checkpoint) -> int:
     """Return what a checkpoint counts toward `MAX_TABLE_BYTES`. A list may repeat its name."""
-    texts = 2 * checkpoint.name + checkpoint.message + checkpoint.message_id
+    texts = 2 * checkpoint.name + checkpoint.message + checkpoint.message_id + checkpoint.origin
     error = checkpoint.error
     if error is not None:
         texts += error.error_type + error.message + error.backtrace

@@ -146,6 +146,8 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What an `ACQUIRE` asks for, or was granted."""
     awaited: Awaited | None = None  # feature level 14
     """What a call has in place of `child`, if the job is not its own."""
+    origin: str = ""  # feature level 23
+    """Where the call was made, such as its function and branch. Only workers interpret it."""
 
     @property
     def end_ms(self) -> int:
@@ -384,6 +386,7 @@ class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
     heeds_pause: bool = False  # ignored below feature level 21
     """With `activity`: the worker can keep its task waiting while the cluster is paused."""
+    origin: str = ""  # ignored below feature level 23
 
 
 class Suspension(msgspec.Struct, frozen=True, array_like=True, gc=False):

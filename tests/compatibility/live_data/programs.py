@@ -1,7 +1,6 @@
 """Writes the source of durable tasks whose branches and loops depend on live data.
 
-They are real modules, because a replay compares lines and a digest of the code. Each uses only what
-0.20.0 had, and reads and changes a `World`.
+Each reads and changes a `World`.
 """
 
 from random import Random

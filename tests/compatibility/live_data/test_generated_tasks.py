@@ -1,10 +1,66 @@
-"""Generated durable tasks that read live data finish, or are refused."""
+"""Generated durable tasks have the effects of an uninterrupted run, or are parked first."""
 
+from collections import Counter
+
+import pytest
+
+from compatibility.live_data import agent_programs, interrupted
 from compatibility.live_data.outcomes import outcome_of
+from support.agents.model_server import OFFLINE
+
+HUNDREDS = pytest.mark.parametrize("first", range(0, 1_000, 100))
+WAYS = pytest.mark.parametrize("way", interrupted.WAYS)
 
 
-def test_generated_tasks_finish_or_are_refused_and_are_the_same_each_time(tmp_path):
-    outcomes = [outcome_of(seed, tmp_path) for seed in range(8)]
-    ends = {(each["state"], each["error"].partition("(")[0]) for each in outcomes}
-    assert ends == {("succeeded", ""), ("dead", "CheckpointMismatch")}
-    assert outcome_of(7, tmp_path) == outcomes[7]
+@pytest.fixture(autouse=True)
+def _offline(monkeypatch):
+    for name, value in OFFLINE.items():
+        monkeypatch.setenv(name, value)
+
+
+def check(outcomes, way):
+    """Only a world that changes outside the checkpoints parks runs, and it does park some."""
+    print(way, Counter(outcomes.values()))
+    ends = {"finished"} if way == "stored" else {"finished", "parked"}
+    assert {seed: each for seed, each in outcomes.items() if each not in ends} == {}
+    assert way == "stored" or "parked" in outcomes.values()
+
+
+@WAYS
+async def test_some_interrupted_tasks(way):
+    check(await interrupted.outcomes_of(range(12), way), way)
+
+
+@HUNDREDS
+@WAYS
+async def test_1000_interrupted_tasks(way, first):
+    check(await interrupted.outcomes_of(range(first, first + 100), way), way)
+
+
+@pytest.mark.slow
+def test_some_agents_with_the_date_in_their_instructions():
+    check({seed: agent_programs.outcome_of(seed, "stored") for seed in range(3)}, "stored")
+
+
+@pytest.mark.parametrize("first", range(0, 1_000, 50))
+def test_1000_agents_with_the_date_in_their_instructions(first):
+    """The ways take turns, and so do the three frameworks."""
+    way = interrupted.WAYS[first // 50 % 3]
+    check({x: agent_programs.outcome_of(x, way) for x in range(first, first + 50)}, way)
+
+
+def approvals(seeds, directory):
+    outcomes = {seed: outcome_of(seed, directory) for seed in seeds}
+    for seed, each in outcomes.items():
+        # An answer names the item that it was asked for. A bare `receive` cannot reveal a shift.
+        misdirected = [x for x in each["effects"] if x[0] == "pay" and x[1] != x[2]]
+        assert not misdirected or not any(x[0] == "ask" for x in each["effects"]), seed
+    check({seed: each["state"] for seed, each in outcomes.items()}, "live")
+
+
+def test_some_tasks_whose_data_changes_daily_give_no_answer_to_another_item(tmp_path):
+    approvals(range(8), tmp_path)
+
+
+def test_300_tasks_whose_data_changes_daily_give_no_answer_to_another_item(tmp_path):
+    approvals(range(300), tmp_path)

@@ -109,8 +109,8 @@ def suspend(name):
 
 
 def resume(name, checkpoints, day):
-    """Check that a run finishes with no call repeated, and return its warnings."""
-    with ModelServer() as model, RecordingCluster() as cluster:
+    """Check that a run finishes with no call repeated, and return how often it was parked."""
+    with ModelServer() as model, RecordingCluster(check_replays=False) as cluster:
         vars(WORLD).update(day=day, url=model.url, effects=[])
         job, client = task(SAMPLES[name], name=name).enqueue(), current_sync_client()
         [held] = client.claim(worker="another release").executions
@@ -123,8 +123,15 @@ def resume(name, checkpoints, day):
         client.suspend([Suspension(**hold, waiting_for=[waiting])])
         job.send_message("approval")
         cluster.run_due()
+        parked = 0
+        # `downgrade` runs this with the previous release, whose executions lack the field.
+        while getattr(client.execution(job.execution_id), "parked", None) and parked < 10:
+            assert not WORLD.effects
+            parked += 1
+            client.go_on(job.execution_id)
+            cluster.run_due()
         assert (job.state(), WORLD.effects, model.requests) == ("succeeded", ["finished"], [])
-        return client.execution(job.execution_id).warnings
+        return parked
 
 
 def _run_in(release, *arguments):

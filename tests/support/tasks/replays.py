@@ -32,7 +32,7 @@ class Started:
 
 
 @asynccontextmanager
-async def started(body, *others, **options):
+async def started(body, *others, check_replays=None, **options):
     """Submit `await body(run)` as a task, or else a task that is given."""
 
     async def parent():
@@ -41,7 +41,7 @@ async def started(body, *others, **options):
     options = {"retry": Retry(max_attempts=3, initial_ms=10, max_ms=10), **options}
     main = body if hasattr(body, "submit") else task(**options)(parent)
     async with (
-        VirtualCluster(patience_s=60) as cluster,
+        VirtualCluster(patience_s=60, check_replays=check_replays) as cluster,
         Worker(cluster.client(), tasks=[main, double, *others], concurrency=10) as worker,
     ):
         yield Started(cluster, worker, await main.submit(cluster.client()))

@@ -33,7 +33,7 @@ def parse_acquire(
 ) -> CheckpointWrite | Written:
     """Return the write to propose, or the result if there is nothing to change."""
     bare = messages.CheckpointWrite(item.execution_id, item.token, item.name, "sleep")
-    rest = replace(item, limits=None, settle=False, call_hash=0)
+    rest = replace(item, limits=None, settle=False, call_hash=0, origin="")
     if not limits or astuple(rest) != astuple(bare):  # the items of a large body are of a subclass
         raise InvalidRequest.at("limits", "needs the kind 'sleep', at least one limit, and no time")
     services = call.services
@@ -44,7 +44,15 @@ def parse_acquire(
     renews = item.name.startswith(OWN_PREFIX)
     # Work that was accepted waits if its limit is lowered, as a job does.
     uses = parse_uses(call, limits, "limits", must_fit=not (known or renews or item.settle))
-    write = CheckpointWrite(*identity, item.token, item.name, CheckpointKind.ACQUIRE, uses=uses)
+    write = CheckpointWrite(
+        *identity,
+        item.token,
+        item.name,
+        CheckpointKind.ACQUIRE,
+        uses=uses,
+        call_hash=item.call_hash,
+        origin=item.origin,
+    )
     if item.settle:
         return replace(write, settles=True)
     # A lease that has ended must take no place in the line. The state gives the verdict.

@@ -125,7 +125,7 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
     if len(item.value) > durable.MAX_VALUE_BYTES:
         return Written(WriteStatus.TOO_LARGE)
     table = execution.table or _NO_TABLE
-    checkpoint = _new_checkpoint(item, store.log_time_ms)
+    checkpoint = _new_checkpoint(item, store.log_time_ms, store.level)
     message = table.first_message(item.message) if item.kind is CheckpointKind.RECEIVE else None
     if item.message == CLOSE and store.level >= feature_levels.SEND_OR_START:
         message = None
@@ -177,7 +177,9 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
     if item.awaited is not None:
         waiters.note_wait(store, execution, checkpoint)
     # No replay writes the items before a checkpoint again, so the next lease must keep them.
-    if table.streams is not None:
+    # The record of a snooze is no such place: its suspension decides, which follows at once.
+    is_snooze = item.name.startswith("$snoozed-") and store.level >= feature_levels.SNOOZE_RECORDS
+    if table.streams is not None and not is_snooze:
         table.streams.keep()
     if item.kind is CheckpointKind.VALUE and (reply := reply_in(item.message)):
         announce(store, execution, reply[1])
@@ -276,11 +278,18 @@ def _is_name(text: str) -> bool:
     return 0 < len(text) <= durable.MAX_NAME_CHARS
 
 
-def _new_checkpoint(item: CheckpointWrite, now_ms: int) -> Checkpoint:
+def _new_checkpoint(item: CheckpointWrite, now_ms: int, level: int) -> Checkpoint:
+    origin = item.origin if level >= feature_levels.CALL_ORIGINS else ""
     if item.kind is CheckpointKind.VALUE:
         head = item.name, item.kind, CheckpointStatus.DONE
         return Checkpoint(
-            *head, now_ms, now_ms, item.value, message=item.message, call_hash=item.call_hash
+            *head,
+            now_ms,
+            now_ms,
+            item.value,
+            message=item.message,
+            call_hash=item.call_hash,
+            origin=origin,
         )
     until_ms = item.until_ms
     if not until_ms and item.delay_ms >= 0:
@@ -295,6 +304,7 @@ def _new_checkpoint(item: CheckpointWrite, now_ms: int) -> Checkpoint:
         message=item.message,
         acquisition=Acquisition(item.uses) if item.uses else None,
         call_hash=item.call_hash,
+        origin=origin,
     )
 
 

@@ -5,6 +5,7 @@ import pytest
 from support.agents.jobs import Jobs
 from support.agents.model_server import OFFLINE, ModelServer
 from support.tasks.checkouts import checkout
+from timeball.client.durable.replay import catch_up
 from timeball.testing import RecordingCluster
 
 __all__ = ["checkout"]
@@ -14,6 +15,12 @@ __all__ = ["checkout"]
 def _offline(monkeypatch):
     for name, value in OFFLINE.items():
         monkeypatch.setenv(name, value)
+
+
+@pytest.fixture(autouse=True)
+def _short_grace(monkeypatch):
+    """A replay that differs inside an agent waits this long, in real time."""
+    monkeypatch.setattr(catch_up, "_GRACE_S", 0.5)
 
 
 @pytest.fixture

@@ -32,5 +32,7 @@ async def test_replay_finds_an_added_or_swapped_agent_without_asking_a_model(is_
         await started(client := cluster.client(), version("writer"))
         assert not await findings(client, version("writer"))
         assert (await findings(client, version("triage", "writer"))).startswith("error")
-        assert (await findings(client, version("triage"))).startswith("error")
+        # Only its instructions tell an agent without a name from another.
+        severity = "error" if is_named else "warning"
+        assert (await findings(client, version("triage"))).startswith(severity)
     assert len(asked) == 1

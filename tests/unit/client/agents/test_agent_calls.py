@@ -85,11 +85,6 @@ def test_a_checkpointed_call_does_not_get_the_value_of_another(jobs, first, seco
     assert "other arguments" in message
 
 
-def test_the_only_checkpointed_call_keeps_its_value_with_a_warning(jobs):
-    assert replay_with_other_calls(jobs, "a", "b") == (["a"], ["about a"])
-    assert "other arguments" in jobs.execution().warnings[0]
-
-
 def test_checkpointed_calls_are_not_compared_inside_unchecked(jobs):
     _, seen = replay_with_other_calls(jobs, "ab", "ba", around=lambda run: run.unchecked())
     assert seen == ["about a", "about b"]

@@ -194,7 +194,7 @@ def test_the_function_that_makes_an_output_from_tools_runs_once(jobs, model):
 
 @pytest.mark.parametrize("retries", [False, True])
 def test_a_node_cannot_swallow_a_mismatch(jobs, model, retries):
-    chat, today = durable(langgraph_shop.model_at(model.url)), "2030-01-01"
+    chat, today = durable(langgraph_shop.model_at(model.url)), "Monday"
     chat = chat.with_retry(wait_exponential_jitter=False) if retries else chat
 
     async def node(_):
@@ -205,7 +205,7 @@ def test_a_node_cannot_swallow_a_mismatch(jobs, model, retries):
 
     model.script += [Say()] * 4
     jobs.start(replayed(graph_of(node), []))
-    today = "2030-01-02"
+    today = "Tuesday"
     assert (jobs.send("go", None), len(model.requests)) == ("retry", 2)
     assert isinstance(jobs.cluster.errors[0], CheckpointMismatch)
 

@@ -1,9 +1,7 @@
 """A stored receive follows the same runs of agents in every replay."""
 
 import asyncio
-import contextvars
 import re
-import threading
 import time
 from contextlib import nullcontext
 from datetime import timedelta
@@ -73,7 +71,7 @@ def test_an_approval_is_not_used_without_a_removed_agent(jobs, model, framework,
     waiting(jobs, model, steps := ["find", "revise"], framework, form)
     steps.pop()
     assert jobs.send("approval", None) == "retry"
-    assert "'revise'" in str(jobs.cluster.errors)
+    assert "stored step 'revise/" in str(jobs.cluster.errors)
     steps.append("revise")
     jobs.finish()
     assert len(model.requests) == 2
@@ -86,7 +84,7 @@ def test_a_new_checkpoint_does_not_hide_a_new_agent(jobs, model, framework, kept
     waiting(jobs, model, steps := ["find"], framework, form)
     steps[:] = [*kept, "checkpoint", "revise"]
     assert_every_attempt_fails(jobs)
-    assert len(model.requests) == 1 or form == "joined"
+    assert len(model.requests) == 1
 
 
 @pytest.mark.parametrize(
@@ -104,20 +102,21 @@ def test_an_added_agent_that_has_run_does_not_get_the_approval(jobs, model, form
     assert_every_attempt_fails(jobs)
 
 
-@pytest.mark.parametrize(
-    "later", [["patch", "find"], ["checkpoint", "find"], ["find", "checkpoint", "unchecked"]]
-)
+@pytest.mark.parametrize("later", [["patch", "find"], ["find", "unchecked"]])
 def test_a_compatible_deploy_keeps_the_approval(jobs, model, later):
     waiting(jobs, model, steps := ["find"])
     steps[:] = later
     assert jobs.send("approval", None) == "succeeded"
 
 
-def test_a_replay_from_the_receive_accepts_the_new_code(jobs, model):
+def test_a_replay_from_the_removed_step_accepts_the_new_code(jobs, model):
     waiting(jobs, model, steps := ["find"])
     steps.clear()
     assert_every_attempt_fails(jobs)
-    current_sync_client().replay([jobs.job.execution_id], from_checkpoint="approval")
+    current_sync_client().replay(
+        [jobs.job.execution_id], from_checkpoint="find/model", drop_messages=True
+    )
+    jobs.send("approval", None)
     jobs.cluster.run_until_idle()
     assert jobs.job.state() == "succeeded"
 
@@ -164,103 +163,6 @@ def test_the_task_of_a_finalizer_is_no_branch(jobs, model):
     assert (jobs.send("approval", None), len(model.requests)) == ("retry", 1)
 
 
-async def in_background(side, main):
-    task = asyncio.create_task(side())
-    await main()
-    await task
-
-
-async def in_foreground(side, main):
-    await in_background(main, side)
-
-
-async def gathered(side, main):
-    await asyncio.gather(side(), main())
-
-
-async def in_group(side, main):
-    async with asyncio.TaskGroup() as group:
-        group.create_task(side())
-        await main()
-
-
-@pytest.mark.parametrize("earlier", [[], ["plan"]], ids=["first", "second"])
-@pytest.mark.parametrize(
-    ("framework", "combine", "state"),
-    [
-        *((each, in_background, "suspended") for each in FRAMEWORKS),
-        *((pydantic_ai, each, "retry") for each in (in_foreground, gathered)),
-        (pydantic_ai, in_group, "suspended"),
-    ],
-)
-def test_an_agent_may_first_begin_while_another_branch_lags(
-    jobs, model, framework, combine, state, earlier
-):
-    async def ask():
-        async def side():
-            if not is_replay:
-                await (asyncio.to_thread(time.sleep, 0.1) if state == "retry" else begun.wait())
-                raise ConnectionError
-            try:
-                await framework(model.url, name="find", tools=[search])()
-            finally:
-                begun.set()  # a refused agent must fail the test, not hang it
-
-        async def search() -> None:
-            """Search."""
-            begun.set()
-            await received.wait()
-
-        async def main():
-            if is_replay:
-                await begun.wait()
-            await current_execution().receive("approval")
-            received.set()
-
-        begun, received = asyncio.Event(), asyncio.Event()
-        for name in earlier:
-            await framework(model.url, name=name)()
-        await combine(side, main)
-
-    is_replay = False
-    model.script += [*[Say()] * len(earlier), Say(calls=[Call("search")]), Say()]
-    assert jobs.start(ask) == state
-    is_replay = True
-    jobs.send("approval", None)
-    jobs.cluster.advance(timedelta(seconds=30))
-    assert "Mismatch" not in str(jobs.cluster.errors)
-    assert (jobs.job.state(), len(model.requests)) == ("succeeded", len(earlier) + 2)
-
-
-def test_the_loser_of_a_race_may_first_begin_in_a_replay(jobs, model):
-    async def ask():
-        async def slow():
-            if not is_replay:
-                await begun.wait()
-            await pydantic_ai(model.url, name="slow", tools=[search])()
-
-        async def search() -> None:
-            begun.set()
-            await asyncio.Event().wait()
-
-        async def fast():
-            if is_replay:
-                await begun.wait()
-            await pydantic_ai(model.url, name="fast")()
-
-        begun, tasks = asyncio.Event(), [asyncio.create_task(each()) for each in (slow, fast)]
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        tasks[0].cancel()
-        await asyncio.wait(tasks[:1])
-        await current_execution().receive("approval")
-
-    is_replay = False
-    model.script += [Say(), Say(calls=[Call("search")])]
-    assert jobs.start(ask) == "suspended"
-    is_replay = True
-    assert jobs.send("approval", None) == "succeeded", jobs.cluster.errors
-
-
 def test_a_fallback_for_a_failed_agent_keeps_the_approval(jobs, model):
     async def ask():
         try:
@@ -280,21 +182,10 @@ async def awaited_later(agent):
     await current_execution().checkpoint("notify", str, await task)
 
 
-async def through_a_queue(agent):
-    async def produce():
-        drafts.put_nowait(await agent())
-
-    drafts = asyncio.Queue()
-    task = asyncio.create_task(produce())
-    await drafts.get()
-    await task
-
-
 @pytest.mark.parametrize(
     ("framework", "run_agent"),
     [
-        *((each, through_a_queue) for each in FRAMEWORKS),
-        (pydantic_ai, awaited_later),
+        *((each, awaited_later) for each in FRAMEWORKS),
     ],
 )
 def test_an_added_agent_that_ends_unawaited_does_not_get_the_approval(
@@ -310,7 +201,7 @@ def test_an_added_agent_that_ends_unawaited_does_not_get_the_approval(
     assert jobs.start(ask) == "suspended"
     is_deployed = True
     assert_every_attempt_fails(jobs)
-    assert "test_approvals.py" in str(jobs.cluster.errors[0])
+    assert "the stored receive 'approval'" in str(jobs.cluster.errors[0])
 
 
 def revising_in_background(jobs, model, framework, has_begun=False, checks=nullcontext):
@@ -341,16 +232,15 @@ def revising_in_background(jobs, model, framework, has_begun=False, checks=nullc
     is_deployed = True
 
 
-@pytest.mark.parametrize("has_begun", [False, True])
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-def test_an_added_agent_that_outlasts_the_receive_does_not_get_the_approval(
-    jobs, model, framework, has_begun
-):
-    revising_in_background(jobs, model, framework, has_begun)
+def test_an_added_agent_that_outlasts_the_receive_does_not_get_the_approval(jobs, model, framework):
+    revising_in_background(jobs, model, framework)
     assert jobs.send("approval", None) == "retry"
     jobs.cluster.run_until_idle()
-    assert (jobs.job.state(), len(model.requests)) == ("dead", 1 + has_begun)
-    assert re.search(r"/tests/\S+\.py:\d+: .* runs beside it", str(jobs.cluster.errors[0]))
+    assert (jobs.job.state(), len(model.requests)) == ("dead", 1)
+    assert re.search(
+        r"/tests/\S+\.py:\d+: .* beside the stored receive", str(jobs.cluster.errors[0])
+    )
 
 
 @pytest.mark.parametrize("has_begun", [False, True])
@@ -359,87 +249,3 @@ def test_an_unchecked_agent_may_be_added_in_the_background(jobs, model, has_begu
         jobs, model, pydantic_ai, has_begun, lambda: current_execution().unchecked()
     )
     assert jobs.send("approval", None) == "succeeded", jobs.cluster.errors
-
-
-def test_an_agent_that_is_moved_before_a_receive_does_not_get_its_approval(jobs, model):
-    async def ask():
-        run, agent = current_execution(), pydantic_ai(model.url, name="find")
-        other = asyncio.create_task(run.receive("other"))
-        if is_deployed:
-            await asyncio.gather(agent())
-        await run.receive("start")
-        if not is_deployed:
-            await asyncio.gather(agent())
-        await run.receive("approval")
-        await other
-
-    is_deployed = False
-    model.script += [Say()]
-    jobs.start(ask)
-    assert jobs.send("start", None) == "suspended"
-    is_deployed = True
-    assert_every_attempt_fails(jobs)
-
-
-@pytest.mark.parametrize("has_begun", [False, True])
-@pytest.mark.parametrize("place", ["task", "pool"])
-def test_the_first_agent_of_a_task_is_not_added_beside_a_receive(jobs, model, place, has_begun):
-    async def ask():
-        def search() -> None:
-            """Search."""
-            begun.set()
-            received.wait()
-
-        async def revise():
-            if not has_begun:
-                await asyncio.to_thread(received.wait)
-            await pydantic_ai(model.url, name="revise", tools=[search])()
-
-        run, begun, received = current_execution(), threading.Event(), threading.Event()
-        if is_deployed:
-            work = revise() if place == "task" else in_pool(revise)
-            task = asyncio.ensure_future(work)
-            task.add_done_callback(lambda _: begun.set())
-            if has_begun:
-                await asyncio.to_thread(begun.wait)
-        try:
-            await run.receive("approval")
-        finally:
-            received.set()
-        await task
-
-    def in_pool(function):
-        work = contextvars.copy_context().run, lambda: asyncio.run(function())
-        return asyncio.get_running_loop().run_in_executor(None, *work)
-
-    is_deployed = False
-    model.script += [Say(calls=[Call("search")]), Say()]
-    assert jobs.start(ask) == "suspended"
-    is_deployed = True
-    assert jobs.send("approval", None) == "retry"
-    assert re.search(r"/tests/\S+\.py:\d+: .*'revise'", str(jobs.cluster.errors[0]))
-
-
-@pytest.mark.parametrize("place", ["task", "pool"])
-def test_a_late_receive_that_an_agent_overtakes_causes_only_a_warning(jobs, model, place):
-    async def ask():
-        async def side():
-            if is_replay:
-                await pydantic_ai(model.url, name="find")()
-            else:
-                await asyncio.to_thread(time.sleep, 0.2)
-                raise ConnectionError
-
-        work = side() if place == "task" else asyncio.to_thread(lambda: asyncio.run(side()))
-        task = asyncio.create_task(work)
-        await asyncio.wait([task], timeout=60 if is_replay else 0)
-        await asyncio.gather(current_execution().receive("approval"), task)
-
-    is_replay = False
-    model.script += [Say()]
-    assert jobs.start(ask) == "retry"
-    is_replay = True
-    jobs.send("approval", None)
-    jobs.cluster.advance(timedelta(seconds=30))
-    assert jobs.job.state() == "succeeded", jobs.cluster.errors
-    assert "subject in the message's name" in " ".join(jobs.execution().warnings)

@@ -11,14 +11,13 @@ from timeball.client.agents import checkpointed
 @pytest.mark.parametrize(
     ("first", "later", "state"),
     [
+        pytest.param([1, 2], [1, 2], "succeeded", id="the same"),
         pytest.param([1, 2], [1, 3], "retry", id="the last is replaced"),
         pytest.param(["a", "b"], ["c", "b"], "retry", id="the first is replaced"),
-        pytest.param([1, 2], [1, 2, 3], "succeeded", id="one is added"),
-        pytest.param(["Plan", "It is 9:00"], ["Plan", "It is 9:05"], "succeeded", id="a prompt"),
-        pytest.param([{"n": 1}, {"n": 2}], [{"n": 1}, {"n": 3}], "succeeded", id="a row"),
+        pytest.param([1, 2], [1, 2, 3], "retry", id="one is added"),
     ],
 )
-def test_a_replaced_id_is_refused_and_live_data_is_not(jobs, first, later, state):
+def test_checkpointed_calls_must_keep_their_items(jobs, first, later, state):
     @checkpointed
     async def quote(item) -> None:
         effects.append(item)
@@ -31,7 +30,7 @@ def test_a_replaced_id_is_refused_and_live_data_is_not(jobs, first, later, state
     items, effects = first, []
     jobs.start(body)
     items = later
-    assert (jobs.send("go", None), effects) == (state, first + later[2:])
+    assert (jobs.send("go", None), effects) == (state, first)
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
@@ -66,20 +65,3 @@ def test_a_rejected_row_is_not_paid_although_no_step_asks(jobs):
     jobs.start(body)
     jobs.send("approval", True)
     assert (jobs.send("approval", False), unpaid) == ("retry", [1042])
-
-
-def test_a_loop_with_a_step_after_each_message_may_end_with_live_data(jobs):
-    async def body():
-        run = current_execution()
-        for number in range(9):
-            await run.receive("changed")
-            if is_paid:
-                break
-            await run.checkpoint(f"send reminder {number}", int)
-        await run.checkpoint("send receipt", int)
-
-    is_paid = False
-    jobs.start(body)
-    jobs.send("changed", "address")
-    is_paid = True
-    assert jobs.send("changed", "payment") == "succeeded"

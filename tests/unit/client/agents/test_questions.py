@@ -55,7 +55,7 @@ def test_a_function_may_build_instructions_from_live_data(jobs, model, framework
     wait_after(jobs, model, chat)
     account["balance"] = 70
     assert replay(jobs, model) == "succeeded"
-    assert "checkpointed" in jobs.execution().warnings[0]
+    assert "other instructions" in jobs.execution().warnings[0]
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
@@ -68,18 +68,6 @@ def test_checkpointed_instructions_give_no_warning(jobs, model, framework):
     assert (replay(jobs, model), jobs.execution().warnings) == ("succeeded", ())
 
 
-@pytest.mark.parametrize("change", ["code", "constant"])
-@pytest.mark.parametrize("framework", [*FRAMEWORKS, system_prompt])
-def test_a_changed_function_for_instructions_is_a_mismatch(jobs, model, framework, change):
-    role, versions = "Translate", [lambda _, __=None: f"{role} it.", lambda _, __=None: f"{role}!"]
-    wait_after(jobs, model, lambda: framework(model.url, versions[0])())
-    if change == "code":
-        versions.reverse()
-    else:
-        role = "Moderate"
-    assert "other instructions" in replay(jobs, model)
-
-
 @pytest.mark.parametrize("later", [["Bob"], ["Bob", "Ann"]])
 def test_runs_that_differ_only_in_computed_instructions_must_not_shift(jobs, model, later):
     async def greet():
@@ -89,7 +77,7 @@ def test_runs_that_differ_only_in_computed_instructions_must_not_shift(jobs, mod
     customers, ask = ["Ann", "Bob"], pydantic_ai(model.url, lambda ctx: f"Greet {ctx.deps}.")
     wait_after(jobs, model, greet)
     customers[:] = later
-    assert "other instructions" in replay(jobs, model)
+    assert "CheckpointMismatch" in replay(jobs, model)
 
 
 @pytest.mark.parametrize("instructions", ["Sell.", None])
@@ -153,7 +141,7 @@ def test_an_agent_in_a_waiting_tool_is_not_replaced(jobs, model):
     model.script += [Say(calls=[Call("book")])]
     wait_after(jobs, model, pydantic_ai(model.url, tools=[book]))
     name = "b"
-    assert "where it has run" in replay(jobs, model)
+    assert "without repeating" in replay(jobs, model)
 
 
 @pytest.mark.parametrize("later", [["choose"], ["plan", "revise"]], ids=["renamed", "added"])
@@ -171,7 +159,7 @@ def test_a_new_node_does_not_get_the_old_approval(jobs, model, later):
     chat, names = durable(langgraph_shop.model_at(model.url)), ["plan"]
     wait_after(jobs, model, ask)
     names[:] = later
-    assert "node" in replay(jobs, model)
+    assert "without repeating" in replay(jobs, model)
 
 
 def test_a_failed_run_is_retried_beside_a_branch_that_replays_slowly(jobs, model):

@@ -57,19 +57,20 @@ def program(text, is_plain=False):
     return release(in_thread if is_plain else in_loop)
 
 
+PARKED = "error: would be parked: "
 CHANGES = {
     "unchanged": ("a b mail x:1 x:2 wait", ""),
     "patched": ("a new? b mail x:1 x:2 wait", ""),
     "reordered": ("b a mail x:1 x:2 wait", ""),
     "appended": ("a b mail x:1 x:2 wait new", ""),
-    "removed": ("a mail x:1 x:2 wait", "warning: the task has passed over the stored checkpoint"),
-    "renamed": ("a c mail x:1 x:2 wait", "error: the new code calls 'c', where the run has"),
-    "inserted": ("a b mail x:1 x:2 new wait", "error: the new code calls 'new'"),
-    "other type": ("a! b mail x:1 x:2 wait", "error: the replay raises CheckpointMismatch"),
-    "other items": ("a b mail x:2 x:1 wait", "error: the replay raises CheckpointMismatch"),
-    "new enqueue": ("a b mail mail x:1 x:2 wait", "error: before 'x', the new code enqueues"),
-    "renamed wait": ("a b mail x:1 x:2 wait2", "error: the new code calls 'wait2'"),
-    "removed wait": ("a b mail x:1 x:2", "error: the new code does not get to 'wait'"),
+    "removed": ("a mail x:1 x:2 wait", PARKED),
+    "renamed": ("a c mail x:1 x:2 wait", PARKED),
+    "inserted": ("a b mail x:1 x:2 new wait", PARKED),
+    "other type": ("a! b mail x:1 x:2 wait", PARKED),
+    "other items": ("a b mail x:2 x:1 wait", PARKED),
+    "new enqueue": ("a b mail mail x:1 x:2 wait", PARKED),
+    "renamed wait": ("a b mail x:1 x:2 wait2", PARKED),
+    "removed wait": ("a b mail x:1 x:2", PARKED),
 }
 
 
@@ -156,17 +157,17 @@ async def test_clean_up_is_replayed(client):
     await job.cancel()
     await work(client, version("refund"))
     assert not await findings(client, version("refund"))
-    assert "calls 'undo'" in await findings(client, version("undo"))
+    assert "step 'undo' without repeating" in await findings(client, version("undo"))
 
 
-async def test_snoozing_run_may_enqueue_again(client):
+async def test_snoozing_run_keeps_its_enqueues(client):
     async def order():
         await mail.aenqueue()
         await current_execution().checkpoint("a", charge)
         raise Snooze(DAY)
 
     await started(client, release(order))
-    assert (await findings(client, release(order))).startswith("unchecked: the task snoozes")
+    assert not await findings(client, release(order))
 
 
 async def test_replay_has_middleware_and_hooks_but_announces_no_failure(client):

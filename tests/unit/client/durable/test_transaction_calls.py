@@ -233,7 +233,7 @@ async def test_deploy_check_never_connects_for_a_transaction(connect):
         assert not await deploy_checks.findings(client, version(None, "old"))  # not opened yet
         found = await deploy_checks.findings(client, version(spy, "old", "cut short", "new"))
     assert (connections, query(connect)) == ([], [5])
-    assert "the new code calls" in found
+    assert "would be parked" in found
 
 
 @pytest.mark.parametrize("run_in", ["thread", "process"])

@@ -12,10 +12,16 @@ import pytest
 
 from support.tasks.random_argument import plain
 from timeball import current_execution, task
+from timeball.client import CheckpointMismatch
 from timeball.testing import ImmediateCluster, RecordingCluster, ReplayDiffers, SyncVirtualCluster
 
 HOUR, NUMBERS, EFFECTS = timedelta(hours=1), count(), []
 CLUSTERS = pytest.mark.parametrize("cluster", [RecordingCluster, SyncVirtualCluster])
+
+
+@pytest.fixture(autouse=True)
+def no_extra_replays():
+    """Leave the clusters their own default."""
 
 
 def same(value):
@@ -65,13 +71,8 @@ async def error_in_replay(run):
 
 
 async def other_enqueue(run):
-    await mail.aenqueue(uuid.uuid4().hex)  # makes an enqueue
+    await mail.aenqueue(uuid.uuid4().hex)  # a new enqueue
     await run.checkpoint("a", same, 1)
-
-
-async def changed_before_a_wait(run):
-    await run.checkpoint("a", EFFECTS.append, len(EFFECTS))  # causes a warning
-    await run.sleep("nap", HOUR)
 
 
 async def endless(run):
@@ -86,6 +87,11 @@ async def endless(run):
 @task
 async def calling(name: str):
     return await globals()[name](current_execution())
+
+
+def run_to_end(cluster, main, *args):
+    main.enqueue(*args)
+    cluster.run_until_idle()
 
 
 def run_checked(cluster, main, *args):
@@ -115,7 +121,6 @@ def assert_fails_at_its_comment(cluster, main, *args):
         lost_result,
         error_in_replay,
         other_enqueue,
-        changed_before_a_wait,
     ],
 )
 def test_replay_that_differs_fails_with_the_line(cluster, body):
@@ -154,8 +159,40 @@ def test_right_task_passes_and_repeats_no_effect(cluster):
     assert sorted(EFFECTS) == ["a", "b", "child", "last"]
 
 
-def test_check_is_off_by_default_and_not_hidden_by_raise_errors():
-    with ImmediateCluster():
+@CLUSTERS
+@pytest.mark.parametrize("body", [random_argument, other_name, lost_branch, other_enqueue])
+def test_by_default_a_replay_that_would_be_parked_fails_its_test(cluster, body):
+    with (
+        pytest.raises(CheckpointMismatch, match=r"run\.patched"),
+        cluster(tasks=[calling, mail]) as opened,
+    ):
+        run_to_end(opened, calling, body.__name__)
+
+
+@CLUSTERS
+@pytest.mark.parametrize("body", [time_argument, lost_result])
+def test_by_default_a_replay_may_differ_as_it_may_in_production(cluster, body):
+    with cluster(tasks=[calling]) as opened:
+        job = calling.enqueue(body.__name__)
+        opened.run_until_idle()
+        assert job.state() == "succeeded"
+
+
+def test_a_real_replay_that_differs_fails_at_once_and_names_its_line():
+    @task
+    async def order():
+        await current_execution().checkpoint("a", same, uuid.uuid4().hex)  # this line
+        await current_execution().sleep("nap", HOUR)
+
+    with RecordingCluster(retry=True) as cluster, pytest.raises(CheckpointMismatch) as raised:
+        run_to_end(cluster, order)
+    path, line = str(raised.value).split(": ")[0].rsplit(":", 1)
+    assert "# this line" in linecache.getline(path, int(line))
+    assert len(cluster.errors) == 1
+
+
+def test_check_can_be_turned_off_but_is_not_hidden_by_raise_errors():
+    with ImmediateCluster(check_replays=False):
         assert plain.enqueue().state() == "succeeded"
     with pytest.raises(ReplayDiffers), ImmediateCluster(check_replays=True, raise_errors=False):
         plain.enqueue()
