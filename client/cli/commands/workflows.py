@@ -114,7 +114,11 @@ def wait(cli: CliContext, /, workflow_id: str, wait_ms: int | None) -> None:
 @with_client
 def cancel(cli: CliContext, /, workflow_id: str, force: bool) -> None:
     """Cancel a workflow's unfinished steps. Its failure and clean-up steps still run."""
-    cli.run(lambda client: client.cancel_workflow(workflow_id, force=force), _status)
+    response = cli.run(lambda client: client.cancel_workflow(workflow_id, force=force), _status)
+    if response.status == "unchanged":  # which is no error if an earlier request has cancelled it
+        view = cli.call(lambda client: client.workflow(workflow_id, consistency="strong"))
+        if view.state in ("succeeded", "failed"):
+            raise click.ClickException(f"it is too late to cancel: the workflow has {view.state}")
 
 
 @workflow.command()
@@ -122,7 +126,8 @@ def cancel(cli: CliContext, /, workflow_id: str, force: bool) -> None:
 @with_client
 def retry(cli: CliContext, /, workflow_id: str) -> None:
     """Resume an ended workflow at its failed steps, and keep its finished work."""
-    cli.run(lambda client: client.retry_workflow(workflow_id), _status)
+    if cli.run(lambda client: client.retry_workflow(workflow_id), _status).status == "unchanged":
+        raise click.ClickException("the workflow has no failed step to retry")
 
 
 def _read_workflow(file: str) -> NewWorkflow:

@@ -228,7 +228,7 @@ async def test_the_node_waits_for_a_worker_that_stops_with_it(left_s, worker_lat
 
         async def stop_worker():
             await asyncio.sleep(60 - left_s)
-            await site.workers[0].stop(30_000)
+            await site.workers[0].stop(grace_ms=30_000)
 
         stopping = asyncio.create_task(stop_worker())
         await asyncio.sleep(60 - left_s - worker_later_s)

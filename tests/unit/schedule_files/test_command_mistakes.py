@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from support.commands_on_files import timeball
-from timeball.client import App, Worker
+from timeball.client import App, NewStep, Success, Worker
 from timeball.client.messages import LimitUse
 from timeball.client.testing import VirtualCluster
 
@@ -24,6 +24,21 @@ def test_misspelled_queue_names_the_likely_one_each_time(cluster, command):
     for _ in range(2):
         assert "did you mean 'mail'?" in run(f"queue {command} mails")
     assert "did you mean" not in run(f"queue {command} mail")
+
+
+def test_command_that_comes_too_late_fails_and_a_repeat_does_not(cluster):
+    client = cluster.client()
+    finished = client.create().job_id, client.create_workflow({"a": NewStep()}).workflow_id
+    claimed = client.claim(worker="w", max_executions=2).executions
+    client.complete([Success(each.execution_id, each.token) for each in claimed])
+    assert "too late" in run(f"job cancel {finished[0]}", code=1)
+    assert "too late" in run(f"workflow cancel {finished[1]}", code=1)
+    assert "no failed step" in run(f"workflow retry {finished[1]}", code=1)
+
+    waiting = client.create().job_id, client.create_workflow({"a": NewStep()}).workflow_id
+    for _ in range(2):
+        run(f"job cancel {waiting[0]}")
+        run(f"workflow cancel {waiting[1]}")
 
 
 def test_misspelled_limit_or_key_names_the_likely_one(cluster):

@@ -414,7 +414,7 @@ class WorkerHost:
         if fault == "killed":
             self._exit()
         elif fault == "stopped":
-            process.start(self._worker.stop(rng.choice([0, 500, 5_000, 20_000])))
+            process.start(self._worker.stop(grace_ms=rng.choice([0, 500, 5_000, 20_000])))
         else:
             process.stop()
             pause_s = rng.uniform(0.2, 5.0)

@@ -41,7 +41,7 @@ async def stop_midway(body, after_s=2.5, recycle=False):
                 process._session = worker._session
                 process.recycle("it has run enough jobs")
                 await worker._session.task
-            await worker.stop(5_250)
+            await worker.stop(grace_ms=5_250)
         first = len(started)
         async with Worker(client, tasks=[long]):
             await job.result()
@@ -134,7 +134,7 @@ async def test_a_plain_task_is_handed_over(run_in):
 
         async def stopping(items, **options):
             if items[0].name == "step#2":
-                stops.append(asyncio.create_task(worker.stop(60_000)))
+                stops.append(asyncio.create_task(worker.stop(grace_ms=60_000)))
                 await asyncio.sleep(0)
             return await write(items, **options)
 

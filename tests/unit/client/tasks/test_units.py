@@ -70,3 +70,10 @@ async def test_durable_wait_refuses_a_number(timeball_cluster, method):
 async def test_hold_refuses_a_number(timeball_cluster):
     with pytest.raises(TypeError, match=r"timedelta\(seconds=240\)"):
         await timeball_cluster.client().hold_limit("api", 240)
+
+
+async def test_worker_refuses_a_number_as_its_grace(timeball_cluster):
+    async with Worker(timeball_cluster.client(), tasks=[task(name="idle")(lambda: None)]) as worker:
+        with pytest.raises(TypeError, match=r"timedelta\(seconds=30\)"):
+            await worker.stop(30)
+        await worker.stop(timedelta(seconds=30))

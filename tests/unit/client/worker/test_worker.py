@@ -482,7 +482,7 @@ def test_a_stop_lets_handlers_finish_within_the_grace_and_releases_the_rest(kit)
         async with working(kit, handler, grant, concurrency=3) as (peer, worker):
             await peer.until(lambda: len(peer.to(CLAIMS)) >= 2)
             began = now()
-            await worker.stop(5_000)
+            await worker.stop(grace_ms=5_000)
             assert 4.9 < now() - began < 5.2
         assert [item["token"] for item in peer.to(COMPLETE)[0].body["items"]] == [1_002]
         assert [item["token"] for item in peer.to(RELEASE)[0].body["items"]] == [1_060]
@@ -519,7 +519,7 @@ def test_worker_stop_finishes_when_the_cluster_is_unreachable(kit) -> None:
             await peer.until(lambda: len(peer.to(CLAIMS)) >= 2)
             await peer.stop()
             began = now()
-            await worker.stop(1_000)
+            await worker.stop(grace_ms=1_000)
             assert now() - began < 15
 
     kit.run(scenario())

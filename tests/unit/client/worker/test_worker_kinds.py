@@ -43,7 +43,7 @@ async def work(kit, handler, *grants, then, stop_ms=5_000, **options):
             worker = Worker(client, "default", handler, **options)
             worker.start()
             await then(peer, worker)
-            await worker.stop(stop_ms)
+            await worker.stop(grace_ms=stop_ms)
         return peer, worker
 
 

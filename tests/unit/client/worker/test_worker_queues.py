@@ -108,7 +108,7 @@ def test_stop_releases_prefetched_jobs_at_once(kit) -> None:
             await peer.until(lambda: peer.to(CLAIMS))
             await asyncio.sleep(0.1)
             began = now()
-            stopping = asyncio.create_task(worker.stop(10_000))
+            stopping = asyncio.create_task(worker.stop(grace_ms=10_000))
             await peer.until(lambda: peer.to(RELEASE))
             assert now() - began < 0.1
             await stopping
