@@ -130,7 +130,8 @@ class Arguments:
         if not dates:
             return
         known = self._hashes.get(call.name)
-        if is_used and known not in (None, dates):
+        # Earlier releases have stored the hash of all that the call's own leaves out.
+        if is_used and known not in (None, dates) and known != call.exact_hash(inputs):
             self._other_dates.setdefault(given, call)
         if dates != first_dates and given in self._other_dates:
             self._report(self._other_dates[given], "another date")

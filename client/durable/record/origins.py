@@ -7,18 +7,16 @@ which it remains so that workers of the previous release can compare that hash.
 
 from __future__ import annotations
 
-from timeball.client.durable.observed.branches import Task, is_alone, path_of
-from timeball.client.durable.record.calls import DurableCall, ReceiveCall
+from timeball.client.durable.observed.branches import Task, path_of
+from timeball.client.durable.record.calls import DurableCall
 from timeball.client.messages import MAX_CHECKPOINT_NAME, Checkpoint
 
 ALONE = "alone"
 """The origin of a receive for which the task has waited with no other branch."""
 
 
-def origin_of(call: DurableCall, task: Task | None, is_only_call: bool) -> str:
-    """Return the `origin` of a new checkpoint. The calls of a `first` are not the only ones."""
-    if isinstance(call, ReceiveCall) and is_only_call and is_alone(task):
-        return ALONE
+def origin_of(call: DurableCall, task: Task | None) -> str:
+    """Return the `origin` of a new checkpoint, unless that is `ALONE`."""
     origin = path_of(task)
     if call.function_name not in ("", call.given_name):
         origin = f"{origin}|{call.function_name}"

@@ -45,7 +45,7 @@ class Script:
         async with asyncio.timeout(60):
             while True:
                 view = await self.client.execution(self.id, consistency="strong")
-                if view.finished_at or view.waiting_for:
+                if view.finished_at or view.waiting_for or view.parked:
                     return view
                 await asyncio.sleep(0.02)
 
@@ -203,16 +203,46 @@ async def test_a_script_with_its_own_path_finds_the_command(shared_cluster, monk
         assert (await Script(client, job.execution_id).stops()).state == "succeeded"
 
 
-@pytest.mark.parametrize(("flag", "state"), [("", "dead"), ("--unchecked", "succeeded")])
-async def test_a_repeated_name_with_another_command_fails_unless_unchecked(running, flag, state):
+@pytest.mark.parametrize("flag", ["", "--unchecked"])
+async def test_another_command_is_parked_unless_it_is_unchecked(running, flag):
     source = f"""
         for n in 1 2; do timeball durable checkpoint {flag} step -- echo $n $(ls); done
-        [ -e second ] || {{ touch second; timeball durable sleep pause 1d; }}
+        touch second; timeball durable sleep pause 1d
     """
     async with running(source) as script:
         await script.stops()
         await script.end_sleep()
-        assert (await script.stops()).state == state
+        view = await script.stops()
+        assert view.state == "succeeded" if flag else view.parked.stored == "step 'step'"
+
+
+async def test_a_renamed_step_of_a_script_is_parked_before_it_runs(running, tmp_path):
+    source = """
+        timeball durable checkpoint "$(cat name)" -- sh -c 'echo charged >> log'
+        timeball durable sleep pause 1d
+    """
+    (tmp_path / "name").write_text("charge")
+    async with running(source) as script:
+        await script.stops()
+        (tmp_path / "name").write_text("payment")
+        await script.end_sleep()
+        parked = (await script.stops()).parked
+    assert (parked.new, parked.stored) == ("step 'payment'", "step 'charge'")
+    assert "timeball durable patched" in parked.message
+    assert (tmp_path / "log").read_text() == "charged\n"
+
+
+async def test_a_script_that_snoozes_may_take_another_path(running):
+    source = """
+        [ -e ready ] || {
+            timeball durable checkpoint ask -- touch ready
+            timeball durable snooze 1ms
+        }
+        timeball durable checkpoint read -- true
+    """
+    async with running(source) as script:
+        view = await script.client.wait(script.id, wait_ms=60_000)
+    assert view.state == "succeeded"
 
 
 async def test_a_script_takes_a_patch_and_waits_for_another_job(running):

@@ -236,7 +236,8 @@ async def test_schedule_moves_after_its_running_run_with_its_dead_and_sleeping_o
         if len(ran) == 1:
             raise NonRetryable("the first run dies")
         if len(ran) == 2:
-            await run.sleep("nap", timedelta(seconds=130))
+            with run.unchecked():  # its replay has another count
+                await run.sleep("nap", timedelta(seconds=130))
         if len(ran) == 3:
             await asyncio.sleep(20)
 

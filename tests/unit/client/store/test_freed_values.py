@@ -11,7 +11,7 @@ import pytest
 
 from support.tasks.large import make
 from timeball.client import CheckpointError, Client, Retry, Worker, current_execution, task
-from timeball.client.durable.methods.receive_order import ReceiveOrder
+from timeball.client.durable.methods.acquisitions import Acquisitions
 from timeball.client.store.access import GiveUpPolicy
 from timeball.client.store.objects import Store
 from timeball.client.testing import VirtualCluster
@@ -164,7 +164,7 @@ async def test_a_call_in_a_thread_that_outlasts_its_run_raises(monkeypatch, begi
         paused.wait()
 
     if begins == "before the end":
-        monkeypatch.setattr(ReceiveOrder, "note_outcome", pause)
+        monkeypatch.setattr(Acquisitions, "renewal_if_last", pause)
     async with VirtualCluster(tasks=[export]) as cluster:
         await (await export.submit(cluster.client())).result()
         await cluster.advance(seconds=1)
