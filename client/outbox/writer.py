@@ -20,7 +20,7 @@ import msgspec
 from timeball.client.api import facts
 from timeball.client.api.base import Forwarder
 from timeball.client.api.client import Client
-from timeball.client.api.current import current_client, current_sync_client
+from timeball.client.api.current import configured_middleware, current_client, current_sync_client
 from timeball.client.api.sync_client import SyncClient, run_sync
 from timeball.client.definitions.times import duration_ms
 from timeball.client.messages import JobCreated, JobsCreated, MessageSent, WorkflowCreated
@@ -93,7 +93,10 @@ class Writer(Forwarder):
         self._connection = connection
         self._databases = databases
         self._current = underlying_client()
-        self._middleware = () if self._current is None else self._current._middleware
+        if self._current is None:  # a task's process cannot get the functions of its worker
+            self._middleware = configured_middleware()
+        else:
+            self._middleware = self._current._middleware
         self._ids: dict[str, str] = {}
         self.methods = {}
 

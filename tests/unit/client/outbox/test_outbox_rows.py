@@ -9,6 +9,7 @@ import traceback
 from contextlib import closing
 from datetime import timedelta
 
+import msgspec
 import pytest
 import sqlalchemy
 from click.testing import CliRunner
@@ -33,6 +34,7 @@ from timeball.client import (
     SyncClient,
     Worker,
     Workflow,
+    configure,
     use_client,
 )
 from timeball.client.cli.commands.outbox import outbox as command
@@ -321,6 +323,22 @@ def test_immediate_cluster_runs_a_relayed_job_inline(tmp_path):
 
 
 @pytest.mark.filterwarnings("error::timeball.client.UsageWarning")
+def test_configured_middleware_sees_the_row_of_a_task_in_a_process(shop, monkeypatch):
+    async def urgent(job, call_next):
+        return await call_next(msgspec.structs.replace(job, priority=9))
+
+    configure(middleware=[urgent])
+    try:
+        with monkeypatch.context() as patch:
+            # There, the current client only passes calls on to the worker's.
+            patch.setattr("timeball.client.outbox.writer.underlying_client", lambda: None)
+            shop.commit(7)
+    finally:
+        configure()
+    shop.outbox.relay()
+    assert [job.priority for job in shop.client.jobs()] == [9]
+
+
 def test_a_workflow_finds_its_row_in_the_outbox_of_its_tasks_app(shop):
     workflow = copy.deepcopy(Workflow(shop.send.step(shop.send.step(7).output)))
     with shop.connection:

@@ -136,7 +136,8 @@ def add_rows() -> int:
     add_rows_runs.append(current_execution().token)
     with transaction.atomic():
         for name in ("first", "second"):
-            current_execution().sync.checkpoint(name, add_row, name)
+            add_row(name)
+            current_execution().sync.checkpoint(name, rows.count)
     return rows.count()
 
 
@@ -266,6 +267,7 @@ class InTransaction(TestCase):
         ):
             before = rows.count()
             assert add_rows.enqueue().result() == before + 2
+        assert len(add_rows_runs) == 1
 
     def test_outbox_is_recorded_when_the_views_transaction_commits(self):
         with RecordingCluster() as cluster:
