@@ -62,6 +62,7 @@ class ProcessGroup:
         self._process = process
         self._keeps_background = keeps_background
         self._pidfd = -1
+        self._is_collected = False
         self._ended = asyncio.Event()
         self._pipes: list[_Pipe] = []
         self._input: _Input | None = None
@@ -122,11 +123,10 @@ class ProcessGroup:
         Returns the exit code, or the negated number of the signal that killed the shell.
         """
         if self._keeps_background:
-            # The shell has exited, so this does not block. It sets `returncode`, which keeps
-            # `close` from killing the background processes.
-            self._process.wait()
+            self._process.wait()  # the shell has exited, so this does not block
         else:
             self._signal(signal.SIGKILL)
+        self._is_collected = True
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(OUTPUT_DRAIN_S):
                 for pipe in self._pipes:
@@ -153,8 +153,10 @@ class ProcessGroup:
 
     def close(self) -> None:
         """Kill the group and release all resources immediately. Safe to call in any state."""
+        if not self._is_collected:  # as when a stopping worker cuts the grace period short
+            self._is_collected = True
+            self.kill()
         if self._process.returncode is None:
-            self._signal(signal.SIGKILL)
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(REAP_S)
         if self._guard is not None:

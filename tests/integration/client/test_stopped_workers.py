@@ -20,7 +20,10 @@ from support.tasks import careless
 from timeball.client import Retry
 from timeball.client.runners.job_command import Command
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [
+    pytest.mark.asyncio(loop_scope="session"),
+    pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"),
+]
 
 TIMEBALL = Path(sys.executable).with_name("timeball")
 TESTS = Path(__file__).resolve().parents[2]
@@ -70,12 +73,16 @@ class Fleet:
         return [words[1:] for words in lines if words[0] in kinds]
 
     def survivors(self):
-        return [(name, pid) for name, pid in self.noted("start", "child") if is_running(pid)]
+        noted = self.noted("start", "child")
+        return [(name, pid) for name, pid in noted if runs_in(pid, self.directory)]
 
 
-def is_running(pid):
-    state = subprocess.run(["ps", "-o", "stat=", "-p", pid], capture_output=True, check=False)
-    return state.stdout.strip()[:1] not in (b"", b"Z")
+def runs_in(pid, directory):
+    """A zombie has no working directory, and a process that reuses the id has another."""
+    try:
+        return Path("/proc", pid, "cwd").readlink() == directory
+    except OSError:
+        return False
 
 
 async def until(condition, limit_s=60):
@@ -106,6 +113,7 @@ async def test_processes_of_an_attempt_end_with_a_worker_that_is_killed(fleet, k
     assert [name for name, _ in fleet.survivors()] == ([] if kind == "exec" else ["fork"])
 
 
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", range(int(os.environ.get("TIMEBALL_STOP_SEEDS", "2"))))
 async def test_no_stop_repeats_an_only_attempt_fakes_a_success_or_leaves_a_process(fleet, seed):
     rng, jobs = random.Random(seed), {}

@@ -208,7 +208,7 @@ def test_outcome_after_the_drain_is_reported_unless_the_stop_has_caused_it(produ
     main = f"""
 began, go = threading.Barrier(4), threading.Event()
 
-@app.task
+@app.task(retry=Retry(max_attempts=2, non_retryable_errors=[ValueError], initial_delay=99 * WAIT))
 def slow(how: str) -> int:
     if not go.is_set():
         began.wait()
@@ -240,7 +240,7 @@ django.setup()
 async def mail() -> int:
     return len({await sync_to_async(threading.current_thread)() for _ in range(3)})
 
-@app.task
+@app.task(retry=Retry(max_attempts=2, initial_delay=99 * WAIT))
 def pooled() -> int:
     with ThreadPoolExecutor() as pool:
         return pool.submit(int, 3).result()
@@ -418,7 +418,7 @@ def test_wait_in_migrate_says_that_start_was_skipped(product):
 
 def test_jobs_that_need_no_pool_run_beside_one_of_their_task_that_does(product):
     main = """
-@app.task
+@app.task(retry=Retry(max_attempts=2, initial_delay=99 * WAIT))
 def resize(is_large: bool) -> int:
     print("large" if is_large else "small")
     if is_large:

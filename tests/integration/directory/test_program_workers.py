@@ -20,7 +20,7 @@ def wait_for(name):
     while not os.path.exists(name):
         time.sleep(0.02)
 
-@app.task
+@app.task(retry=Retry(max_attempts=2, initial_delay=timedelta(hours=1)))  # or a stop would end it
 def slow() -> None:
     with open("began", "a") as file:
         file.write("began\\n")
@@ -155,6 +155,13 @@ def test_script_with_an_idle_pool_exits(product, pool, thread):
 def test_task_that_outlasts_the_program_uses_no_attempt(product, main):
     run(product, main)
     assert result_of_next_worker(product) == "None\n"
+
+
+def test_task_with_one_attempt_that_outlasts_the_program_is_a_dead_letter(product):
+    main = "slow = slow.with_options(retry=Retry(max_attempts=1))\n"
+    main += "with app.running(drain=timedelta(0)):\n"
+    run(product, main + " print(slow.enqueue().id, file=open('job', 'w')); wait_for('began')")
+    assert run(product, "print(slow.job(open('job').read().strip()).state())") == "dead\n"
 
 
 def test_task_that_outlasts_the_block_never_runs_twice_at_once(product):

@@ -87,11 +87,16 @@ async def test_command_may_read_or_ignore_more_input_than_a_pipe_holds(line) -> 
     assert await CommandRunner(line)(context("x" * 1_000_000)) == 1_000_003
 
 
-async def test_stop_kills_a_program_that_has_left_the_process_group(tmp_path) -> None:
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lists a session")
+@pytest.mark.parametrize("cuts_grace_short", [False, True])
+async def test_stop_kills_a_program_that_has_left_the_process_group(tmp_path, cuts_grace_short):
     script = f"sh -c 'echo $$ > {tmp_path}/pid; exec sleep 600'"
     running = asyncio.create_task(CommandRunner(f"timeout 600 {script}; true")(context()))
     pid = int(await until_there(tmp_path / "pid"))
     running.cancel()
+    if cuts_grace_short:
+        await asyncio.sleep(0)
+        running.cancel()
     await asyncio.wait([running])
     await until(lambda: is_gone(pid))
 
