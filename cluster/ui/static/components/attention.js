@@ -33,7 +33,7 @@ export function Attention({ subject }) {
         (each) => html`<li class=${TONES[each.severity]}>
           ${icon(TONES[each.severity])}
           <div>
-            <a href=${href(each.subject, each.id ?? "")}>${each.title}</a>
+            <a href=${pageOf(each)}>${each.title}</a>
             <span class="muted">${each.detail}</span>
           </div>
         </li>`,
@@ -41,6 +41,12 @@ export function Attention({ subject }) {
     </ul>
     ${hidden > 0 && html`<button type="button" onClick=${() => setAll(true)}>Show ${hidden} more</button>`}
   <//>`;
+}
+
+/** @param {Api.Finding} finding */
+function pageOf({ subject, id, cause }) {
+  if (cause === "parked") return href("executions", "", { queue: id, state: "parked" });
+  return href(subject, id ?? "");
 }
 
 /**

@@ -26,15 +26,15 @@ function useActions() {
 }
 
 /** @param {Api.BulkAction} action */
-function nameOf({ action, to_queue, filter }) {
+function nameOf({ action, of_parked, to_queue, filter }) {
   if (action === "empty") return `Empty queue ${filter.queue}`;
-  return to_queue ? `Move to ${to_queue}` : KINDS[action].name;
+  return to_queue ? `Move to ${to_queue}` : KINDS[of_parked ?? action].name;
 }
 
 /** @param {Api.BulkAction} action */
-function outcome({ action, matched, changed }) {
+function outcome({ action, of_parked, matched, changed }) {
   const others = matched > changed ? `, ${count(matched - changed)} left alone` : "";
-  return `${count(changed)} ${KINDS[action].done}${others}`;
+  return `${count(changed)} ${KINDS[of_parked ?? action].done}${others}`;
 }
 
 /** @param {Api.BulkAction} action */

@@ -12,7 +12,22 @@ export const KINDS = {
   retry: { name: "Retry", done: "retried" },
   move: { name: "Move", done: "moved" },
   empty: { name: "Empty queue", done: "cancelled" },
+  go_on: { name: "Go on", done: "let go on" },
+  retry_parked: { name: "Retry from checkpoint", done: "retried" },
 };
+
+export const GO_ON_EFFECT =
+  "This accepts the difference for good. The new call is made, so a renamed step runs again.";
+export const MESSAGE_CHOICES = {
+  "": "Refuse if one could answer a repeated step",
+  drop_messages: "Drop them, and wait for new ones",
+  keep_messages: "Deliver them again",
+};
+
+/** @param {string} chosen A key of `MESSAGE_CHOICES`. */
+export function messageChoice(chosen) {
+  return chosen ? { [chosen]: true } : {};
+}
 
 /** @param {Record<string, unknown>} filter */
 export function filterTags(filter) {

@@ -2,6 +2,7 @@
 
 import { dialogButton, formDialog } from "../../components/actions.js";
 import { nameField } from "../../components/completion.js";
+import { choice, field, formValues } from "../../components/forms.js";
 import { notice } from "../../components/layout.js";
 import { ApiError, messageOf, send, sendingOnce } from "../../lib/api.js";
 import { count, plural } from "../../lib/format.js";
@@ -9,21 +10,30 @@ import { html } from "../../lib/html.js";
 import { href, navigate } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { useLayoutEffect, useState } from "../../vendor/preact-hooks.js";
-import { exceptions, filterTags, KINDS } from "./reports.js";
+import {
+  exceptions,
+  filterTags,
+  GO_ON_EFFECT,
+  KINDS,
+  MESSAGE_CHOICES,
+  messageChoice,
+} from "./reports.js";
 
 /** @import {Kind} from "./reports.js" */
 /** @typedef {Record<string, string>} Filter */
-/** @typedef {{action: Kind, filter: Filter, to_queue?: string, force?: boolean}} Selection */
+/** @typedef {{action: Kind, filter: Filter, to_queue?: string, force?: boolean, difference?: string, from_checkpoint?: string}} Selection */
 
 const TYPING_PAUSE_MS = 400;
 /** @type {Api.SearchState[]} */
-const WAITING = ["any", "unfinished", "scheduled", "retry", "suspended", "paused"];
+const WAITING = ["any", "unfinished", "scheduled", "retry", "suspended", "paused", "parked"];
 /** @type {Partial<Record<Kind, Api.SearchState[]>>} The searched states in which each action has matches. */
 const STATES = {
   cancel: [...WAITING, "leased", "running"],
   run_now: WAITING,
   move: WAITING,
   retry: ["any", "finished", "dead"],
+  go_on: ["parked"],
+  retry_parked: ["parked"],
 };
 /** @type {Record<Kind, string>} */
 const EFFECTS = {
@@ -34,6 +44,19 @@ const EFFECTS = {
   move: "This moves the waiting executions that match. They keep their ids and due times.",
   empty:
     "This cancels everything that waits in the queue or is suspended, and cannot be undone. Running jobs, schedules and dead letters stay.",
+  go_on: GO_ON_EFFECT,
+  retry_parked:
+    "This discards a checkpoint of the parked runs that match, and all later ones. Their steps run again, with new idempotency keys. It cannot be undone.",
+};
+/** @type {Record<Kind, string>} */
+const PHRASES = {
+  cancel: "Cancel {}",
+  run_now: "Run {} now",
+  retry: "Retry {}",
+  move: "Move {}",
+  empty: "Cancel {}",
+  go_on: "Let {} go on",
+  retry_parked: "Retry {}",
 };
 const NOTHING = { matched: 0, changed: 0, asked_to_stop: 0, left_alone: [] };
 
@@ -67,7 +90,9 @@ export function bulkControls({ state, ...conditions }) {
 export function selectionControls(executions) {
   const filter = { q: `id:${executions.map((one) => one.execution_id).join(",")}` };
   return /** @type {Kind[]} */ (Object.keys(STATES))
-    .filter((kind) => executions.some((one) => STATES[kind]?.includes(one.state)))
+    .filter((kind) =>
+      executions.some((one) => STATES[kind]?.includes(one.parked ? "parked" : one.state)),
+    )
     .map((kind) =>
       dialogButton(
         `${KINDS[kind].name}…`,
@@ -75,6 +100,16 @@ export function selectionControls(executions) {
         () => html`<${BulkDialog} action=${kind} filter=${filter} selected />`,
       ),
     );
+}
+
+/**
+ * @param {Filter} filter
+ * @param {string} difference
+ */
+export function goOnAlikeButton(filter, difference) {
+  const dialog = () =>
+    html`<${BulkDialog} action="go_on" filter=${filter} difference=${difference} />`;
+  return dialogButton("Go on with all like it…", "", dialog);
 }
 
 /** @param {string} queue */
@@ -101,6 +136,11 @@ function added(total, part) {
   };
 }
 
+/** @param {Selection} selection Whether a field that its action needs is empty. */
+function isIncomplete({ to_queue, from_checkpoint }) {
+  return to_queue === "" || from_checkpoint === "";
+}
+
 /**
  * Counts the matches, one part per request, until the selection changes or the dialog closes.
  * @param {Selection} selection
@@ -111,7 +151,7 @@ function usePreview(selection, attempt) {
   const [preview, setPreview] = useState(/** @type {Preview} */ ({}));
   const key = JSON.stringify([selection, attempt]);
   useLayoutEffect(() => {
-    let current = selection.to_queue !== "";
+    let current = !isIncomplete(selection);
     async function countAll() {
       /** @type {Api.BulkPreview} */
       let counts = NOTHING;
@@ -131,7 +171,7 @@ function usePreview(selection, attempt) {
     }
     const timer = setTimeout(
       () => countAll().catch(fail),
-      selection.to_queue ? TYPING_PAUSE_MS : 0,
+      selection.to_queue || selection.from_checkpoint ? TYPING_PAUSE_MS : 0,
     );
     return () => {
       current = false;
@@ -156,15 +196,22 @@ function previewText(action, counts, selected) {
 }
 
 /** @param {Selection & {selected?: boolean}} props `selected`: the filter lists rows by their ids. */
-function BulkDialog({ action, filter, selected }) {
+function BulkDialog({ action, filter, difference, selected }) {
   const [target, setTarget] = useState("");
   const [force, setForce] = useState(false);
+  const [rewind, setRewind] = useState({ from_checkpoint: "" });
   const [attempt, setAttempt] = useState(0);
   const [sendOnce] = useState(sendingOnce);
   const moves = action === "move";
+  const rewinds = action === "retry_parked";
+  /** @param {Event} event */
+  function onRewind(event) {
+    const { from_checkpoint, messages } = formValues(event);
+    setRewind({ from_checkpoint, ...messageChoice(messages) });
+  }
   const options = moves ? { to_queue: target.trim() } : force && { force };
   /** @type {Selection} */
-  const selection = { action, filter, ...options };
+  const selection = { action, filter, difference, ...options, ...(rewinds && rewind) };
   const { counts, problem } = usePreview(selection, attempt);
   async function submit() {
     /** @type {Api.BulkAction} */
@@ -173,9 +220,8 @@ function BulkDialog({ action, filter, selected }) {
     return undefined;
   }
   const amount = plural(counts?.changed ?? 0, "execution");
-  const danger = action === "cancel" || action === "empty";
-  const phrase = (/** @type {string} */ what) =>
-    action === "run_now" ? `Run ${what} now` : `${danger ? "Cancel" : KINDS[action].name} ${what}`;
+  const danger = !["run_now", "retry", "move"].includes(action);
+  const phrase = (/** @type {string} */ what) => PHRASES[action].replace("{}", what);
   const again = html`<button type="button" onClick=${() => setAttempt(attempt + 1)}>Count again</button>`;
   return formDialog(
     {
@@ -188,8 +234,15 @@ function BulkDialog({ action, filter, selected }) {
       submit: counts?.changed && !counts.cursor ? submit : undefined,
     },
     html`<p>${EFFECTS[action]}</p>
-      ${action !== "empty" && !selected && html`<p>${filterTags(filter)}</p>`}
+      ${action !== "empty" && !selected && html`<p>${filterTags({ ...filter, ...(difference && { difference }) })}</p>`}
       ${moves && nameField("To queue", "to_queue", "", "queues", { onText: setTarget })}
+      ${
+        rewinds &&
+        html`<div class="stack" onInput=${onRewind}>
+          ${field("Checkpoint", "from_checkpoint", "")}
+          ${choice("Messages that they have received", "messages", "", MESSAGE_CHOICES)}
+        </div>`
+      }
       ${
         action === "cancel" &&
         html`<label class="checkbox">
@@ -198,8 +251,8 @@ function BulkDialog({ action, filter, selected }) {
       }
       <div class="preview stack" aria-live="polite">
         ${
-          selection.to_queue === ""
-            ? html`<p class="muted">Enter a queue to count the matches.</p>`
+          isIncomplete(selection)
+            ? html`<p class="muted">Enter a ${moves ? "queue" : "checkpoint"} to count the matches.</p>`
             : problem
               ? [notice("bad", problem), html`<div>${again}</div>`]
               : previewText(action, counts, selected)

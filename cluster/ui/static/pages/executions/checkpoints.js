@@ -13,6 +13,7 @@ import { can, canSteer } from "../../lib/session.js";
 import { toMs } from "../../lib/time.js";
 import { useState } from "../../vendor/preact-hooks.js";
 import { continueDialog, endSleepButton, replayFromDialog } from "./controls.js";
+import { retryParkedDialog } from "./parked.js";
 import { errorText } from "./results.js";
 
 /**
@@ -23,7 +24,7 @@ import { errorText } from "./results.js";
 const PAGE_ROWS = 25;
 const PREVIEW_CHARACTERS = 100;
 /** The kinds whose titles say all. */
-const WITHOUT_VALUE = ["sleep", "acquire", "patched", "cancel"];
+const WITHOUT_VALUE = ["sleep", "acquire", "patched", "cancel", "go_on"];
 
 /** The position in a list. It is not in the address, because the page has two lists. */
 function usePages() {
@@ -97,6 +98,7 @@ function checkpointTable(execution, checkpoints) {
   const { execution_id: id, state, finished_at, workflow_id, queue } = execution;
   const continuable = canSteer(queue) && finished_at && !workflow_id;
   const replayable = can("operate", queue) && state === "dead" && !workflow_id;
+  const parked = can("operate", queue) && execution.parked && !execution.cancel_requested;
   const actions = (/** @type {Api.CheckpointView} */ one) => [
     !finished_at &&
       one.kind === "sleep" &&
@@ -105,6 +107,8 @@ function checkpointTable(execution, checkpoints) {
       endSleepButton(execution, one.name),
     replayable &&
       dialogButton("Retry from", one.title ?? "", () => replayFromDialog(id, one.name, one.title)),
+    parked &&
+      dialogButton("Retry from", one.title ?? "", () => retryParkedDialog(id, one.name, one.title)),
     continuable &&
       (one.title === one.name || one.shown_kind === "timeout") &&
       dialogButton("Continue from", one.title ?? "", () =>

@@ -18,6 +18,7 @@ import { payloadDetails } from "../tasks/arguments.js";
 import { attemptDetails, attemptSummary, attemptTimeline } from "./attempts.js";
 import { Checkpoints, UnreadMessages } from "./checkpoints.js";
 import { executionControls } from "./controls.js";
+import { parkedCard } from "./parked.js";
 import { HOW_TASKS_STOP } from "./run-actions.js";
 import { StepTimeline } from "./step-timeline.js";
 import { Streams } from "./streams.js";
@@ -79,7 +80,8 @@ function details(execution, job, run) {
     ${execution.cancel_requested && !finished_at && notice("warning", cancelling(execution))}
     ${execution.warnings?.map((text) => notice("warning", text))}
     ${execution.paused && notice("warning", pausing(execution.paused, waits))}
-    ${!finished_at && html`<${Waiting} execution=${execution} waits=${waits} />`}
+    ${execution.parked && parkedCard(execution, execution.parked)}
+    ${!finished_at && !execution.parked && html`<${Waiting} execution=${execution} waits=${waits} />`}
     <div class="card body">${summary(execution, job.data, run)}</div>
     ${checkpoints > 0 && html`<${StepTimeline} key="timeline ${id}" execution=${execution} />`}
     ${execution.streams && html`<${Streams} key="streams ${id}" execution=${execution} />`}
@@ -159,7 +161,8 @@ function result(execution) {
 }
 
 /** @param {Api.ExecutionView} execution */
-function cancelling({ cleanup_until_at }) {
+function cancelling({ cleanup_until_at, parked }) {
+  if (parked && cleanup_until_at) return "It was cancelled, and cleans up once it is not parked.";
   if (!cleanup_until_at) return html`Its worker was asked to stop. ${HOW_TASKS_STOP}`;
   return `It was cancelled, and may clean up until ${dateTime(cleanup_until_at)}.`;
 }

@@ -9,7 +9,7 @@ import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { href } from "../../lib/router.js";
 import { now, toMs } from "../../lib/time.js";
-import { dueAt, shownState, waitSummary } from "./waits.js";
+import { dueAt, parkedSummary, shownState, waitSummary } from "./waits.js";
 
 /** @param {Api.AttemptView | undefined} attempt */
 export function attemptMs(attempt) {
@@ -38,10 +38,11 @@ function identity({ execution_id: id, task, job_name, step }) {
 }
 
 /** @param {Api.FoundExecution} execution */
-function content({ summary, state, attempts, reason, waiting_for }) {
+function content({ summary, state, attempts, reason, waiting_for, parked }) {
   const last =
     state !== "succeeded" && !waiting_for && attempts.findLast((attempt) => errorText(attempt));
-  const outcome = last ? errorText(last) : waiting_for ? waitSummary(waiting_for) : words(reason);
+  const usual = last ? errorText(last) : waiting_for ? waitSummary(waiting_for) : words(reason);
+  const outcome = parked ? parkedSummary(parked) : usual;
   return [
     summary && html`<code class="arguments">${summary}</code>`,
     outcome &&

@@ -30,6 +30,7 @@ const STATES = {
   scheduled: "Scheduled",
   suspended: "Suspended",
   paused: "Paused",
+  parked: "Parked",
   retry: "Waiting to retry",
   leased: "Leased",
   running: "Running",

@@ -4,12 +4,13 @@ import { ago, link, timestamp } from "../../components/values.js";
 import { html } from "../../lib/html.js";
 
 /**
- * The state to show. The API calls a suspended or paused execution "scheduled".
+ * The state to show. The API calls a suspended, paused or parked execution "scheduled".
  * @template {string | null | undefined} State
- * @param {{state?: State, waiting_for?: readonly Api.Wait[] | null, paused?: object | null}} execution
+ * @param {{state?: State, waiting_for?: readonly Api.Wait[] | null, paused?: object | null, parked?: object | null}} execution
  */
-export function shownState({ state, waiting_for, paused }) {
+export function shownState({ state, waiting_for, paused, parked }) {
   if (paused && (waiting_for || state === "scheduled" || state === "retry")) return "paused";
+  if (parked && (state === "scheduled" || state === "retry")) return "parked";
   return waiting_for ? "suspended" : /** @type {State} */ (state);
 }
 
@@ -35,6 +36,11 @@ function waitText({ kind, name, message, limits, title }) {
  */
 export function waitSummary(waits) {
   return `Waits for ${waits.slice(0, 1).map(waitText)}${waits.length > 1 ? " and more" : ""}`;
+}
+
+/** @param {Api.Parked} parked */
+export function parkedSummary({ stored, new: made, message }) {
+  return stored && made ? `${made} in place of ${stored}` : message;
 }
 
 /** @param {readonly Api.Wait[]} waits */
