@@ -93,7 +93,7 @@ _COMMANDS = {
     r"limits (clear|delete|pause|resume|set)|versions (drain|move|resume)": ADMIN,
     r"workers (quiet|resume|terminate)|store reset": ADMIN,
     r"dead replay|bulk stop|job (move|retry|run-now)|job cancel (--(?!name)|$)": ON_CALL,
-    r"queue (drain|empty|pause|resume)|execution end-sleep": ON_CALL,
+    r"queue (drain|empty|pause|resume)|execution end-sleep|parked (go-on|retry)": ON_CALL,
     r"schedule apply .*--prune": DEVELOPER,
     r"job (?!list)|task |workflow (?!list)|schedule (apply|preview)|limits hold": APP,
     r"execution (ask|continue|get|logs|pause|resume|send|stream)|store get": APP,

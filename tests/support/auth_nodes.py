@@ -93,6 +93,17 @@ class AuthNodes(Nodes):
         assert result.status is expected
 
 
+async def park(nodes, queue, text) -> str:
+    """Claim the only due job of a queue, and park it after the step "a". Return its id."""
+    claim = {"queue": queue, "worker": "w", "max_executions": 1}
+    (lease,) = (await nodes.admin("POST", "/v1/claims", claim))["executions"]
+    hold = {"execution_id": lease["execution_id"], "token": lease["token"]}
+    await nodes.admin("POST", "/v1/executions/checkpoint", {"items": [hold | {"name": "a"}]})
+    parked = {"message": text, "stored": text, "new": text, "difference": "d"}
+    await nodes.admin("POST", "/v1/executions/suspend", {"items": [hold | {"parked": parked}]})
+    return lease["execution_id"]
+
+
 async def read_stream(reply: Reply) -> bytes:
     return b"".join([part async for part in reply.response.stream.parts])
 
@@ -150,6 +161,7 @@ def sample(endpoint, ids):
         "suspendExecutions": {"items": [{**hold, "delay_ms": 1}]},
         "send(Message|Request)": {"execution_id": ids["execution_id"], "name": "a"},
         "(replay|purge)Dead": {"execution_ids": [ids["dead"]]},
+        "retryParked": {"from_checkpoint": "a"},
         "previewErase": {"filter": {"queue": queue}},
         "eraseJobs": {"ids": [ids["dead"]]},
         "(preview|start)Bulk": {"action": "cancel", "filter": {"queue": queue}},
@@ -160,6 +172,8 @@ def sample(endpoint, ids):
     path = path.replace("{version}", "shop@1")
     if endpoint.id == "continueExecution":
         ids = ids | {"execution_id": ids["dead"]}
+    if endpoint.id in ("goOn", "retryParked"):
+        ids = ids | {"execution_id": ids.get("parked", ids["execution_id"])}
     if endpoint.id == "runExecutionNow":
         ids = ids | {"execution_id": ids.get("delayed", ids["execution_id"])}
     path = re.sub(r"{(\w+)}", lambda found: ids.get(found[1], "x"), path)

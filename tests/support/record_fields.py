@@ -22,6 +22,7 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Runs
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.audit import AuditNote, AuditRetention
+from timeball.cluster.state.schema.bulk import BulkRequest, Remedy
 from timeball.cluster.state.schema.declarations import StoreUse, TaskDeclaration, Variant
 from timeball.cluster.state.schema.definitions import (
     Batch,
@@ -33,10 +34,17 @@ from timeball.cluster.state.schema.definitions import (
     RetryPolicy,
     Timetable,
 )
-from timeball.cluster.state.schema.durable import Awaited, CheckpointKind, CheckpointWrite
+from timeball.cluster.state.schema.durable import (
+    Awaited,
+    CheckpointKind,
+    CheckpointWrite,
+    Parked,
+    Suspension,
+)
 from timeball.cluster.state.schema.erasures import ErasedItem
 from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
 from timeball.cluster.state.schema.operations import (
+    ActOnExecution,
     Advance,
     AdvanceTimetables,
     Audited,
@@ -67,8 +75,10 @@ from timeball.cluster.state.schema.operations import (
     SetClusterPaused,
     SetPaused,
     StageLetter,
+    StartBulk,
     Succeed,
     Success,
+    Suspend,
     TriggerJob,
     UpdateJob,
     UseStores,
@@ -119,7 +129,7 @@ NOT_IN_SNAPSHOTS = fields(
 NOT_IN_ARCHIVE = fields(
     Job="executions size",
     Execution="size",
-    ExecutionTable="pause places waiting_for",
+    ExecutionTable="parked pause places waiting_for",
     Recurrence="live history asked begun successes previous size after_end rounds",
     Workflow=(
         "agenda dropping scope schedule_queue time_zone previous_success_ms queues edges size usage"
@@ -373,6 +383,12 @@ def durable_state():
         else:
             driver.suspend(run, "second")
             driver.apply(SetPaused(run.job.id, run.nominal_ms, True, "why"))
+    for difference in ("accepted", "open"):
+        hold = driver.lease(driver.submit())
+        driver.apply(Suspend([Suspension(*hold, parked=Parked(difference, "a", "b", "why"))]))
+        remedy = Remedy("accepted", "a", drop_messages=True, keep_messages=True)
+        driver.apply(ActOnExecution(*hold[:2], "go_on", remedy))
+        driver.apply(StartBulk(BulkRequest("go_on", "{}", remedy=remedy)))
     run = driver.submit(options=Options(pin="shop"))
     driver.apply(Claim("w", "", 60_000, [(run.job.id, run.nominal_ms)], ("version:shop@1",)))
     driver.apply(DrainVersion("shop@1", True))

@@ -142,6 +142,25 @@ async def missing_app(site):
     return await site.submit()
 
 
+def _with_step(name):
+    async def pay() -> None:
+        await current_execution().checkpoint(name, int)
+        await current_execution().receive("go")
+
+    return App("shop", queue=QUEUE).task(name="order")(pay)
+
+
+@scenario
+async def parked(site):
+    worker = await site.start_worker(old := _with_step("charge"))
+    job = await old.submit(site.client)
+    await site.cluster.advance(SECOND)
+    await worker.stop()
+    await site.start_worker(_with_step("bill"))
+    await site.client.send_message(job.id, "go")
+    return job
+
+
 async def _stores_and_waits() -> None:
     await current_execution().checkpoint("large", lambda: "x" * 20_000)
     await current_execution().receive("go")

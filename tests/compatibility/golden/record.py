@@ -686,6 +686,26 @@ class Recorder:
             chosen = [operations.WriteCheckpoints([wait]), *rng.sample(ends, 2), claim]
             self.apply(self.entries[-1][0] + 1, chosen)
 
+    def record_parking(self) -> None:
+        """Append four parked runs. One goes on, one is retried, one is woken and one stays."""
+
+        def append(*chosen: AnyOperation) -> None:
+            self.apply(self.entries[-1][0] + 1, list(chosen))
+
+        append(CreateJobs("", [NewJob("parked", b"\xc0")] * 4))
+        runs = self.machine.list_executions(queue="parked", limit=4).items
+        names = [(run.job.id, run.nominal_ms) for run in runs]
+        append(Claim("w0", "", 5_000, names))
+        holds = [(*name, run.token) for name, run in zip(names, runs, strict=True)]
+        parked = durable.Parked("d", "step 'a'", "step 'é'", "why")
+        append(
+            operations.WriteCheckpoints([durable.CheckpointWrite(*hold, "a") for hold in holds]),
+            operations.Suspend([durable.Suspension(*hold, parked=parked) for hold in holds]),
+        )
+        for name, kind in zip(names, bulk.OF_PARKED, strict=False):
+            append(operations.ActOnExecution(*name, kind, bulk.Remedy("d", "a")))
+        assert len(self.machine.durable.parked["parked"]) == 2
+
     def record_reactions(self) -> None:
         """Append endings with `on_end`: of a job, of a step, and of a step that gets no job."""
 
@@ -1379,6 +1399,7 @@ def main() -> None:
     recorder.record_stalled_queues(12)
     recorder.record_audit_log(60)
     recorder.record_reactions()
+    recorder.record_parking()
     recorder.record_kept_arguments()
     recorder.record_rounds()
     recorder.record_erasures()

@@ -359,6 +359,13 @@ class Fuzzed:
                 sleep = {"name": f"s{self.counts.total()}", "kind": "sleep", "delay_ms": 3_600_000}
                 self._post("/v1/executions/checkpoint", {"items": [hold | sleep]})
                 case.path_parameters["execution_id"] = hold["execution_id"]
+            if case.path.endswith(("/go-on", "/retry-parked")):
+                hold = next(self.held)
+                case.body = {} if case.path.endswith("/go-on") else {"from_checkpoint": "a"}
+                parked = {"parked": {"message": "why", "difference": "d"}}
+                self._post("/v1/executions/checkpoint", {"items": [hold | {"name": "a"}]})
+                self._post("/v1/executions/suspend", {"items": [hold | parked]})
+                case.path_parameters["execution_id"] = hold["execution_id"]
             if "execution_ids" in case.body:
                 case.body["execution_ids"] = self.dead
             if "token" in case.body:

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from support.sim.clients.base import Environment
 from timeball.client import messages
+from timeball.client.messages.internal_records import ACCEPTED
 
 ACKNOWLEDGED = ("accepted", "duplicate")
 CLEANUP = "cleanup."
@@ -299,6 +300,9 @@ class _History:
             self._violated("checkpoint_lost", f"{lost} would run again")
         previous, self._known = self._known, {}
         for one in table.checkpoints:
+            if one.name.startswith(ACCEPTED):  # no lease writes it, but it must not be lost either
+                self._known[one.name] = one
+                continue
             if one.name in previous:
                 self._known[one.name] = previous[one.name]
             self._see(one, when)

@@ -156,6 +156,8 @@ class Director(DurableClient):
                 await self._replay(view)
             elif cancel_ms is not None and around.true_ms() >= cancel_ms:
                 await self._cancel(view.job_id)
+            elif view.parked and not view.paused and rng.random() < 0.5:
+                await (self._go_on if rng.random() < 0.5 else self._retry_parked)(view)
             else:
                 await self._act(view)
                 await self._pause_or_resume(view)
@@ -188,6 +190,27 @@ class Director(DurableClient):
                 self.checker.counts["races with a timeout"] += 1
                 await asyncio.sleep(max(left_ms + rng.randint(-12, 4), 0) / 1000)
                 await self._send_message(wait.message)
+
+    async def _go_on(self, view: messages.ExecutionView) -> None:
+        body = messages.GoOn(difference=view.parked.difference)
+        path = f"/v1/executions/{view.execution_id}/go-on"
+        if isinstance(await self.insist("POST", path, messages.Unparked, body), messages.Unparked):
+            self.checker.counts["accepted differences"] += 1
+
+    async def _retry_parked(self, view: messages.ExecutionView) -> None:
+        """Pause it first, so that the checker knows which lease the retry follows."""
+        path = f"/v1/executions/{view.execution_id}"
+        await self.insist("POST", f"{path}/pause", messages.PauseChanged)
+        view = await self.read_one(view.execution_id, "", messages.ExecutionView)
+        if view.parked and view.shown_state == "paused":
+            names = await self.read_checkpoints(self._run, view)
+            start = self.rng.choice(names)
+            body = messages.RetryParked(from_checkpoint=start, keep_messages=True)
+            answer = await self.insist("POST", f"{path}/retry-parked", messages.Unparked, body)
+            if isinstance(answer, messages.Unparked):
+                self.checker.counts["retried parked runs"] += 1
+                self.checker.replayed_from(view, names[: names.index(start)])
+        await self.insist("POST", f"{path}/resume", messages.PauseChanged)
 
     async def _pause_or_resume(self, view: messages.ExecutionView) -> None:
         is_over = self.around.true_ms() >= self.around.ends_ms
@@ -247,7 +270,8 @@ class Director(DurableClient):
     async def _replay(self, dead: messages.ExecutionView) -> None:
         names = await self.read_checkpoints(self._run, dead)
         start = self.rng.choice(names) if names and self.rng.random() < 0.5 else None
-        body, sent_ms = messages.Replay([dead.execution_id], start), self.around.true_ms()
+        body = messages.Replay([dead.execution_id], start, keep_messages=start is not None)
+        sent_ms = self.around.true_ms()
         answer = await self.insist("POST", "/v1/dead/replay", messages.ReplayAnswers, body)
         if not isinstance(answer, messages.ReplayAnswers) or answer.results[0].status != "replayed":
             if self.is_full(answer) or self.around.history.may_be_gone(dead.execution_id):

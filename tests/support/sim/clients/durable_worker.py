@@ -11,6 +11,7 @@ import msgspec
 from support.sim.checks.durable import ACKNOWLEDGED, CLEANUP, DONE, DurableChecker, hash_of
 from support.sim.clients.base import DURABLE, FULL, Client
 from timeball.client import messages
+from timeball.client.messages.internal_records import ACCEPTED
 
 LONG_MS = 3_600_000
 """A sleep or snooze that only an operator ends within a run."""
@@ -133,6 +134,7 @@ class _Attempt:
         restart = self._stored.get(messages.RESTART_CHECKPOINT)
         lap = 0 if restart is None else restart.value
         try:
+            await self._may_park()
             if self._cleans_up:
                 await self._stage(
                     {f"{CLEANUP}{at}": one for at, one in enumerate(self._program.cleanup)}
@@ -206,6 +208,14 @@ class _Attempt:
         else:
             raise _Over  # it crashes
 
+    async def _may_park(self) -> None:
+        """Run other code, whose replay differs unless an operator has accepted that."""
+        if self._stored and self._worker.misbehaves(0.06):
+            difference = self._rng.choice(["a", "b", None])
+            if f"{ACCEPTED}{difference}" not in self._stored:
+                self._checker.counts["parked runs"] += 1
+                await self._suspend(parked=messages.Mismatch(message="x", difference=difference))
+
     async def _may_die(self, rate: float) -> None:
         if self._program.may_die and self._worker.misbehaves(rate):
             failure = messages.Failure(*self._hold, "Simulated", "it failed", None, True)
@@ -264,7 +274,9 @@ class _Attempt:
         is_stale = checker.is_stale(*self._hold)
         suspending = None if is_stale else checker.suspending(item)
         for result in await self._post("suspend", messages.Suspensions([item]), messages.Reports):
-            if result.refusal and not (result.status == FULL and checker.around.limits.refuses):
+            is_full = result.status == FULL and checker.around.limits.refuses
+            is_too_new = item.parked is not None and "feature level" in (result.refusal or "")
+            if result.refusal and not (is_full or is_too_new):
                 checker.around.broken(f"{item} got {result}")
             if suspending is None:
                 checker.stale_answered(item, result.verdict)

@@ -103,6 +103,12 @@ class World:
         ).executions
         return lease.execution_id, lease.token
 
+    def parked(self):
+        hold = self.hold()
+        self.api.write_checkpoints([m.CheckpointWrite(*hold, "step")])
+        self.api.suspend([m.Suspension(*hold, parked=m.Mismatch(message="why", difference="d"))])
+        return hold[0]
+
     def named(self, create, *args, **kwargs):
         name = self.name()
         getattr(self.api, create)(name, *args, **kwargs)
@@ -147,6 +153,8 @@ CLIENT = {
     "purge": lambda w: given([w.job("dead").id]),
     "reschedule": lambda w: given(w.job("delayed").id, delay=DAY),
     "end_sleep": lambda w: given(w.job("sleeping").id),
+    "go_on": lambda w: given(w.parked()),
+    "retry_parked": lambda w: given(w.parked(), "step"),
     "send_message send_request": lambda w: given(w.job("listening").id, "topic"),
     "wait_for_reply": lambda w: given(*w.request()),
     "stream": lambda w: given(w.job("done").id, "lines"),
@@ -183,7 +191,7 @@ CLIENT = {
     "parent_results": lambda w: given(
         w.api.workflow(w.workflow("sleeping").id).steps["subject"].execution_id
     ),
-    "preview_bulk start_bulk": lambda w: given("cancel", queue=w.due_queue()),
+    "preview_bulk start_bulk": lambda w: given(action="cancel", queue=w.due_queue()),
     "bulk_action stop_bulk wait_for_bulk": lambda w: given(
         w.api.start_bulk("cancel", queue=w.due_queue()).bulk_id
     ),
@@ -256,7 +264,9 @@ def variants(method):
     yield {}
     for name, parameter in inspect.signature(method).parameters.items():
         annotation = str(parameter.annotation)
-        if re.search(r"\bbool\b", annotation):
+        if name.endswith("_messages") and method.__name__.endswith("_bulk"):
+            yield {name: True, "action": "retry_parked", "from_checkpoint": "step"}
+        elif re.search(r"\bbool\b", annotation):
             yield from ({name: True}, {name: False})
         if name.endswith("_ms") or re.search("Duration|timedelta", annotation):
             yield {name: MINUTE}

@@ -16,6 +16,7 @@ from support.auth_nodes import (
     PERSON,
     AuthNodes,
     notification_rule,
+    park,
     read_stream,
     sample,
 )
@@ -58,7 +59,7 @@ GRANTED = {
 GRANTED["operate"] = GRANTED["read"] + (
     "|replay(Matching)?Dead|(start|stop)Bulk|endSleep|(pause|drain|resume)Queue|skipNext"
     "|(cancel|delete|pause|resume)Job|(pause|resume|continue)Execution|(cancel|retry)Workflow"
-    "|unskip|cancelExecution|runExecutionNow"
+    "|unskip|cancelExecution|runExecutionNow|goOn|retryParked"
 )
 HARMLESS = {"getCluster", "getIdentity", "getDescription", "previewSchedule", *PUBLIC}
 """Endpoints that name no queue, and that a key limited to queues may call."""
@@ -105,7 +106,9 @@ async def populate(nodes: AuthNodes) -> dict[str, str]:
     await nodes.admin("PATCH", f"/v1/limits/{SECRET}", {"max_concurrency": 1})
     later = {"schedule": {"type": "after", "delay_ms": 600_000}}
     delayed = await nodes.admin("POST", "/v1/jobs", job | later)
+    await nodes.admin("POST", "/v1/jobs", job)
     return {
+        "parked": await park(nodes, SECRET, SECRET),
         "delayed": delayed["execution_id"],
         "bulk_id": action["bulk_id"],
         "job_id": named["job_id"],
@@ -182,6 +185,7 @@ async def test_api_key_for_another_queue_cannot_read_or_change_anything(endpoint
     missing = {"job_id": "999999", "worker": "nobody", "name": "nowhere", "request_id": "claim-9"}
     missing |= {"execution_id": "999998-1", "dead": "999997-1", "workflow_id": "wf-999996"}
     missing |= {"task": "unheard", "bulk_id": "999995", "delayed": "999994-1"}
+    missing |= {"parked": "999993-1"}
     assert sample(endpoint, ids | missing) != sample(endpoint, ids) or "Matching" in endpoint.id
     other = await nodes.ask(key, *sample(endpoint, ids | missing))
     expected = other.response.body.decode()
@@ -246,7 +250,7 @@ CHANGES = {
 """What a sample's body needs in order to change something."""
 UNCHANGED = {"repairTime", "addMember", "moveMember", "removeMember"}
 """These need other clusters; see `test_member_routes.py` and `test_audit_log.py`."""
-NEVER_A_REPEAT = {"takeBackup", "takeSnapshot", "recordNodeAction"}
+NEVER_A_REPEAT = {"takeBackup", "takeSnapshot", "recordNodeAction", "holdLimit"}
 
 
 async def changing_sample(nodes, endpoint):

@@ -16,7 +16,7 @@ import pydantic
 from msgspec.structs import replace
 
 from support.archive.history_nodes import history_nodes  # noqa: F401
-from support.auth_nodes import ADMIN, HOURLY, read_stream, sample
+from support.auth_nodes import ADMIN, HOURLY, park, read_stream, sample
 from support.raft_harness import virtual
 from timeball.client import (
     App,
@@ -359,6 +359,9 @@ async def requests_to(nodes, endpoint, ids, objects):
         if endpoint.id == "runExecutionNow":
             delayed = await pay.with_options(delay=DAY).submit(nodes.client(), SECRET)
             ids = ids | {"execution_id": delayed.execution_id}
+        if endpoint.id in ("goOn", "retryParked"):
+            await pay.with_options(queue="parked").submit(nodes.client(), SECRET)
+            ids = ids | {"parked": await park(nodes, "parked", f"step {SECRET}")}
         if endpoint.id == "claimExecutions":
             await pay.with_options(priority=9).submit(nodes.client(), SECRET)
         method, target, body = sample(endpoint, ids)
