@@ -71,4 +71,4 @@ def _in_calendar(every: Every, zone: str) -> Every:
         is_days = isinstance(length, int | float) and length > 0 and length % DAY_MS == 0
         if not (is_days and loses_time_of_day(every, zone)):
             return every
-    return Interval(**asdict(every) | {"time_zone": zone})
+    return cast("Every", Interval(**asdict(every) | {"time_zone": zone}))

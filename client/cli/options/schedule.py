@@ -256,7 +256,7 @@ class ScheduleEdit(NamedTuple):
                 for rule in new.schedules
             ]
             return replace(new, schedules=rules)
-        fields = {name: getattr(new, name, None) for name in INTERVAL_OPTIONS}
+        fields: dict[str, Any] = {name: getattr(new, name, None) for name in INTERVAL_OPTIONS}
         is_calendar = bool(fields["months"] or fields["time_zone"])
         fields["immediately"] = fields["immediately"] or getattr(old, "immediately", False)
         if not is_calendar:

@@ -60,9 +60,10 @@ def _record(schedule: messages.ScheduleView) -> messages.ScheduleRecord | None:
         runs=progress.runs,
         previous_success=progress.previous_success_at,
         skipped=list(timetable.skipped_times),
-        paused=timetable.paused is not None,
-        pause_reason="" if timetable.paused is None else timetable.paused.reason,
-        resumes=timetable.resumes_at,
+        # One that has left the code must not run there either.
+        paused=timetable.paused is not None or timetable.stopped is not None,
+        pause_reason=timetable.paused.reason if timetable.paused else timetable.stopped or "",
+        resumes=None if timetable.stopped else timetable.resumes_at,
     )
     has_run_at_once = getattr(definition, "immediately", False) and not progress.owes_immediate_run
     return record if has_run_at_once or record != messages.ScheduleRecord() else None
