@@ -252,6 +252,10 @@ def _raise_level(store: Store, operation: operations.RaiseLevel) -> bool:
         # of unfinished jobs. The existing jobs are charged now, or this node would count less than
         # one that loads a snapshot and counts them all, and the two could admit different jobs.
         budget.charge_keys(store)
+    if operation.current < feature_levels.PUNCTUAL_TIMERS <= operation.level:
+        # The leader has set aside the timers that wait for an earlier one, and must look again.
+        for name in sorted(store.rounds.by_name):
+            executions.touch_shared_line(store, store.rounds.by_name[name])
     _start_features(store)
     return True
 

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from support.commands_on_files import timeball
-from timeball.client import Conflict, Cron, Every, Retry, messages
+from timeball.client import App, Conflict, Cron, Every, Retry, Worker, messages
 
 URL = ("--url", "http://127.0.0.1:1")
 HOUR = timedelta(hours=1)
@@ -179,3 +179,12 @@ def test_step_of_a_schedule_takes_timedeltas(cluster, way):
         client.apply_schedules(messages.ScheduleApply((job,)))
     step = client.job_by_name("flow").steps["a"]
     assert (step["timeout_ms"], step["retry"]["initial_ms"]) == (60_000, 60_000)
+
+
+def test_schedule_that_has_left_the_code_is_exported_as_paused(cluster, schedule):
+    for options in ({"schedule": Cron("@daily")}, {}):
+        app = App("shop")
+        app.task(name="report", **options)(lambda: None)
+        with cluster.working(lambda client, app=app: Worker(client, tasks=app)):
+            cluster.advance(minutes=5)
+    assert "paused = true" in schedule("export").stdout

@@ -9,8 +9,10 @@ import pytest
 from timeball.cluster.state.indexes.dedup import RememberedRequest
 from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import ExecutionState, JobState, Origin, OutcomeKind
+from timeball.cluster.state.model.timetables import waits
 from timeball.cluster.state.schema.bounds import HISTORY_KEPT
-from timeball.cluster.state.schema.definitions import Cron, Every, Timetable
+from timeball.cluster.state.schema.definitions import At, Cron, Every, Timetable
+from timeball.cluster.state.schema.feature_levels import PUNCTUAL_TIMERS
 from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
@@ -21,6 +23,7 @@ from timeball.cluster.state.schema.operations import (
     OccurrenceOutcome,
     ParkTimetables,
     PauseJob,
+    PutJob,
     RaiseLevel,
     ResumeJob,
     TriggerJob,
@@ -848,3 +851,22 @@ def test_trigger_with_the_request_id_of_a_remembered_empty_create_is_rejected(lo
     job, _ = recurring(log)
     log.machine._store.requests.add(RememberedRequest("empty", log.now_ms, [], False, 0))
     assert trigger(log, job, "empty").status is TriggerStatus.KEY_REUSED
+
+
+def test_timer_that_waits_for_a_retry_is_offered_when_the_level_rises(log):
+    def due_timer():
+        at_ms = log.now_ms + 1
+        timer = Timetable((At((at_ms,)),), overlap="buffer_one")
+        job = log.apply(PutJob("ann", NewJob("default", b"\xc0", at_ms, timetable=timer)))[0].job
+        log.now_ms = at_ms
+        assert advance(log, job, at_ms, [], at_ms, ended=True)
+        return job, at_ms
+
+    log.apply(RaiseLevel(1, PUNCTUAL_TIMERS - 1))
+    first = due_timer()
+    log.fail(first, log.claim_when_due(first))
+    second = log.machine.execution(*due_timer())
+    assert waits(second, log.machine.level)
+    log.apply(RaiseLevel(PUNCTUAL_TIMERS - 1, PUNCTUAL_TIMERS, "0123456789abcdef"))
+    assert not waits(second, log.machine.level)
+    assert second in log.applied.touched
