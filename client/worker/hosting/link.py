@@ -93,7 +93,8 @@ class Abandoned(msgspec.Struct, frozen=True):
                 client.release(self.released)
                 client.fail(failures)
         except (TimeballError, ValueError) as error:
-            ids = ", ".join(each.execution_id for each in (*self.released, *failures))
+            holds = (*self.released, *self.timed_out, *self.failed)
+            ids = ", ".join(each.execution_id for each in holds)
             log.warning(
                 "could not report abandoned jobs, so their leases expire (%s): %s", ids, error
             )

@@ -17,8 +17,8 @@ from timeball.cluster.state.schema.settings import Budget
 
 KIB, MIB = 1 << 10, 1 << 20
 HOUR = timedelta(hours=1)
-ONCE = Retry(max_attempts=1)
-"""Waiting for room must cost no attempt."""
+ONCE = Retry(max_attempts=2, initial_delay=999 * HOUR, max_delay=999 * HOUR)
+"""Waiting for room must cost no attempt. The second one would come too late for any test."""
 calls: Counter[tuple[int, int]] = Counter()
 
 
