@@ -12,7 +12,7 @@ timer of a `run.timeout` is *declared*: it brings its own name (see `time_limits
 
 Only a wait stores the deadline of an undeclared timer: around a checkpoint, each retry must get the
 full time. A replay gives up on a stored expiry whose timer it does not set again. If that timer had
-cancelled a call, giving up fails the job, so the replay waits much longer first.
+cancelled a call, giving up parks the run, so the replay waits much longer first.
 """
 
 from __future__ import annotations
@@ -24,11 +24,10 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import takewhile
 from typing import NamedTuple
 
-from timeball.client.durable.errors import CheckpointError
+from timeball.client.durable.errors import CheckpointMismatch
 from timeball.client.durable.observed import branches
 from timeball.client.durable.observed.branches import HandlerTimer, Task
 from timeball.client.durable.record.calls import DurableCall
-from timeball.client.durable.record.raised import how_to_run_again
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import CRASH_NOTE
@@ -420,7 +419,7 @@ class Interruptions:
     ) -> asyncio.TimerHandle:
         """Fire the timer that these calls wait for, or give up if it is not set again in time.
 
-        A run that rests does so at once. Giving up on a cancelled call fails, so it waits longer.
+        A run that rests does so at once. For a cancelled call it is parked, so it waits longer.
         """
         for timer in filter(self._is_over, self.timers_around(names[0], task)):
             if timer not in self.declared and timer not in self._watched:
@@ -490,7 +489,7 @@ class Interruptions:
             elif name in self.cancelled:
                 give_up(name)
 
-    def give_up(self, held: Sequence[str]) -> CheckpointError | None:
+    def give_up(self, held: Sequence[str]) -> CheckpointMismatch | None:
         """Nothing is going to interrupt these calls. Return the error, if they cannot go on."""
         for name in held:
             if self._overtaken[name] > 0:  # by a timer that only the first run had
@@ -499,7 +498,7 @@ class Interruptions:
         name = next(name for name in held if name in self.cancelled)
         return self._error(f"the durable call {name!r} was cancelled", self.cancelled[name] or name)
 
-    def missed_deadline(self) -> CheckpointError | None:
+    def missed_deadline(self) -> CheckpointMismatch | None:
         """Return the error for a replay that has beaten a timer which had interrupted the task."""
         for timer, call in self._to_fire.items():
             # With no call to hold, nothing has made the replay wait for this timer.
@@ -508,11 +507,11 @@ class Interruptions:
                 return self._error(what, EXPIRED + timer.name)
         return None
 
-    def _error(self, what: str, fact: str) -> CheckpointError:
-        return CheckpointError(
-            f"{what} and the task went on, but this replay takes another path. Make the cause "
-            "repeatable: put it into a checkpoint, or wait with `first`. "
-            + how_to_run_again(fact, self._context)
+    def _error(self, what: str, fact: str) -> CheckpointMismatch:
+        return CheckpointMismatch(
+            f"{what} and the task went on, but this replay takes another path. If a deploy has "
+            "caused this, roll it back. Otherwise make the cause repeatable: put it into a "
+            f"checkpoint, or wait with `first`. Or retry the run from the checkpoint {fact!r}"
         )
 
 

@@ -915,6 +915,7 @@ class Recorder:
         parts[-1]["shared"] = rng.choice([(), (("s", "s"),), (("s", "t"), ("t", "s"))])
         name = f"{rng.choice([0, *[int(kind)] * 9])}{rng.choice('abc')}"
         facts = {"call_hash": rng.choice([0, 2**47]), "drop": () if kind else self.unwanted()}
+        facts["origin"] = "1|charge" if facts["call_hash"] else ""
         return durable.CheckpointWrite(*hold, name, kind, **parts[kind], **facts)
 
     def append(self) -> streams.Append:
