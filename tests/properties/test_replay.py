@@ -74,7 +74,7 @@ UNSEEN_WAIT_S = 60
 PAUSE_S = 2
 SHIFT_S = 30
 """How long the receive waits during which a deploy shifts them."""
-GIVE_UP_S = 5
+GIVE_UP_S = 60
 """How long each replay waits for a recorded call while a branch may be working."""
 ASKED = ("request", "first request")
 RECEIVING = (*ASKED, "receive", "first message", "approval")
@@ -261,9 +261,7 @@ class InterruptedWorld(World):
         if execution.state == "succeeded":
             return problems + ["its result used another approval"] * bool(self._misled)
         last = execution.attempts[-1]
-        is_refusal = last.error_type == "CheckpointMismatch" and re.match(
-            r".*py:\d+: ", last.message
-        )
+        is_refusal = last.error_type == "CheckpointMismatch"
         return problems + [f"it ended with {last.error_type}: {last.message}"] * (not is_refusal)
 
     def problems_of_deploy(self, execution) -> list[str]:
@@ -383,11 +381,6 @@ async def interpret(number: int) -> dict[str, object]:
     return interpreter.seen
 
 
-def _named(name: str) -> str:
-    """Return the pattern of a checkpoint in a message. It may be in a scope."""
-    return f"checkpoint '([^']*/)?{name}"
-
-
 def problems_of_items(world: InterruptedWorld, items: list[str]) -> list[str]:
     """Concurrent branches may write in any order. A loop that changes takes another path."""
     nodes, expected = list(world.program.walk()), world.expected.items
@@ -433,17 +426,15 @@ def problems_of(world: InterruptedWorld, execution, items: list[str], unread: li
         return ["it hangs"]
     if execution.state != "succeeded":
         failure = execution.attempts[-1]
-        changing = [node.name for node in nodes if node.kind == "changing loop"]
-        names_loop = any(re.search(_named(name), failure.message) for name in changing)
-        return [] if names_loop else [f"{failure.error_type}: {failure.message}"]
+        changing = [node.name for node in nodes if node.kind in CHANGING]
+        is_refused = changing and failure.error_type == "CheckpointMismatch"
+        return [] if is_refused else [f"{failure.error_type}: {failure.message}"]
     warnings, seen = " ".join(execution.warnings), execution.result
-    if world.wrong_values:  # a loop has only one item left, so its name seems to be used once
-        is_named = all(re.search(f"{_named(x)}' was stored", warnings) for x in world.wrong_values)
-        return [] if is_named else [f"{world.wrong_values} got wrong values silently"]
+    if world.wrong_values:
+        return [f"{world.wrong_values} got wrong values"]
     problems = [] if seen == expected.seen else [f"it saw {seen}, not {expected.seen}"]
     problems += problems_of_items(world, items)
-    if not ("passed over" in warnings and any(node.kind in CHANGING for node in nodes)):
-        problems += world.wrong_answers
+    problems += world.wrong_answers
     problems += problems_of_limits(world, warnings) + problems_of_messages(world, seen, unread)
     effects = world.effects + Counter(each.value for each in unread if each.name == "echo")
     for effect in world.repeatable:

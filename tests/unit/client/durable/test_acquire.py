@@ -271,18 +271,16 @@ async def test_a_failed_block_has_no_place_during_a_long_wait(shop, then, times_
     @shop.app.task
     async def fail() -> None:
         run = current_execution()
-        if shop.made:
-            return
-        with suppress(ZeroDivisionError, BlockTimeout), run.unchecked():
+        with suppress(ZeroDivisionError, BlockTimeout):
             async with run.timeout("t", 5 * SECOND), await run.acquire("line", shop.lines):
                 await run.checkpoint("talk", asyncio.sleep, 60 if times_out else 1)
                 raise ZeroDivisionError
-        if then in ("retry", "snooze"):
+        if then == "sleep":
+            await run.sleep("z", HOUR)
+        elif then == "step":
+            await run.checkpoint("z", asyncio.sleep, 600)
+        elif not shop.made:
             raise (RetryLater if then == "retry" else Snooze)(HOUR)
-        with run.unchecked():
-            await (
-                run.sleep("z", HOUR) if then == "sleep" else run.checkpoint("z", asyncio.sleep, 600)
-            )
 
     @shop.app.task
     async def follow() -> None:

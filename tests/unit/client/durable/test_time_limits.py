@@ -391,7 +391,9 @@ async def test_a_stored_call_that_the_replay_does_not_make_does_not_extend_a_lim
 
 
 @pytest.mark.parametrize("removed_in", ["block", "sibling"])
-async def test_a_removed_call_does_not_extend_a_limit_whose_block_waits_for_an_event(removed_in):
+async def test_a_removed_call_holds_a_block_that_waits_for_an_event_for_a_minute_at_most(
+    removed_in,
+):
     async def removed(run, place):
         if run.attempt == 1 and place == removed_in:
             await asyncio.sleep(1)
@@ -407,7 +409,7 @@ async def test_a_removed_call_does_not_extend_a_limit_whose_block_waits_for_an_e
 
     async with started(lambda run: asyncio.gather(limited(run), removed(run, "sibling"))) as job:
         await job.result()
-        assert 20 * SECOND <= job.elapsed < 21 * SECOND
+        assert MINUTE <= job.elapsed < MINUTE + 2 * SECOND
         assert "'limit' has expired before a replay" in (await job.view()).warnings[0]
 
 
