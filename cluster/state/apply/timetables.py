@@ -548,10 +548,13 @@ def trigger_job(store: Store, operation: TriggerJob) -> Triggered:
     if refusal is not None:
         return Triggered(TriggerStatus[refusal.name])
     assert isinstance(job.executions, Runs)
-    nominal_ms = store.log_time_ms
-    # The nominal time identifies an execution, so each trigger needs one of its own.
+    # The nominal time identifies an execution, so each trigger needs one of its own. After a clock
+    # was ahead, log time stands still, perhaps until the previous run has left memory.
+    nominal_ms = max(store.log_time_ms, recurrence.triggered_ms + 1)
     while nominal_ms in job.executions:
         nominal_ms += 1
+    if store.level >= feature_levels.DISTINCT_TRIGGERS:
+        recurrence.triggered_ms = nominal_ms
     execution = _add_requested(store, job, recurrence, nominal_ms, Origin.TRIGGER)
     apply_overlap_rule(store, execution)
     if request_id:

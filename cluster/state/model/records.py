@@ -566,6 +566,7 @@ RecurrenceRecord: Any = layout(
     ("immediate_ms", "int", 0),
     ("resumed_ms", "int", 0),
     ("stopped", "str", ""),  # feature level 23
+    ("triggered_ms", "int", 0),
 )
 NO_IMMEDIATE_RUN: Final = -1
 RunDetails = tuple[Origin | None, Definition | None, int | None]
@@ -663,6 +664,8 @@ class Recurrence:
         """The planned time, if it is the first to skip. It has no execution and no outcome yet."""
         self.caught_up_ms = 0
         """The nominal time of the latest catch-up run; see `apply.overlap`."""
+        self.triggered_ms = 0
+        """The nominal time of the latest triggered run."""
         self.live = Runs()
         """Executions that have not ended; derived from the records."""
         self.rounds = NO_ROUNDS
@@ -804,10 +807,12 @@ class Recurrence:
             or self.immediate_ms
             or self.resumed_ms
             or self.stopped
+            or self.triggered_ms
         ):
             newer = (self.caught_up_ms, self.resume_ms, self.skips, self.skipping_ms)
             fields = (*fields, self.deleted, *newer, self.immediate_ms, self.resumed_ms)
-            return (*fields, self.stopped) if self.stopped else fields
+            is_newest = self.stopped or self.triggered_ms
+            return (*fields, self.stopped, self.triggered_ms) if is_newest else fields
         if self.deleted:
             return (*fields, True)
         if successes or previous:
@@ -831,6 +836,7 @@ class Recurrence:
         recurrence.pause_reason = record.pause_reason
         recurrence.parked = record.parked
         recurrence.stopped = record.stopped
+        recurrence.triggered_ms = record.triggered_ms
         recurrence.skip_to_ms = record.skip_to_ms
         recurrence.history = record.history or _EMPTY_LIST
         recurrence.asked = record.asked or _EMPTY_DICT
@@ -1001,6 +1007,7 @@ class Job:
             recurrence.paused_ms = min(recurrence.paused_ms, now_ms)
             recurrence.skip_to_ms = min(recurrence.skip_to_ms, now_ms)
             recurrence.caught_up_ms = min(recurrence.caught_up_ms, now_ms)
+            recurrence.triggered_ms = min(recurrence.triggered_ms, now_ms)
             recurrence.immediate_ms = min(recurrence.immediate_ms, now_ms)
             recurrence.succeeded_ms = min(recurrence.succeeded_ms, now_ms)
 

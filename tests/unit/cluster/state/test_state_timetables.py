@@ -12,7 +12,7 @@ from timeball.cluster.state.model.records import ExecutionState, JobState, Origi
 from timeball.cluster.state.model.timetables import waits
 from timeball.cluster.state.schema.bounds import HISTORY_KEPT
 from timeball.cluster.state.schema.definitions import At, Cron, Every, Timetable
-from timeball.cluster.state.schema.feature_levels import PUNCTUAL_TIMERS
+from timeball.cluster.state.schema.feature_levels import DISTINCT_TRIGGERS, PUNCTUAL_TIMERS
 from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
@@ -294,6 +294,18 @@ def test_triggered_run_leaves_no_entry_in_the_schedule_history(log):
     recurrence = log.machine.job(job).recurrence
     assert status is TriggerStatus.CREATED
     assert (recurrence.history, recurrence.asked) == ([], {})
+
+
+def test_triggers_get_other_ids_while_log_time_stands_still(log):
+    log.apply(RaiseLevel(1, DISTINCT_TRIGGERS))
+    log.settings(keep_finished=0)
+    job, _ = recurring(log, first_in_ms=MINUTE_MS)
+    log.now_ms -= MINUTE_MS
+    first = job, log.apply(TriggerJob(job))[0].nominal_ms
+    log.succeed(first, log.claim(first)[0])
+    log.apply()
+    assert log.machine.execution(*first) is None
+    assert log.apply(TriggerJob(job))[0].nominal_ms > first[1]
 
 
 def fields(verdict):
