@@ -89,6 +89,10 @@ def _set_variable(value: str | None) -> None:
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     """Decide by its markers whether a test and its fixtures may reach real clusters."""
+    if "django.db" in sys.modules and "timeball.client" in sys.modules:
+        from timeball.client.outbox.adapters.django_test_cases import treat_atomic_as_commit
+
+        treat_atomic_as_commit()  # or a real cluster would get no job from inside a `TestCase`
     with contextlib.ExitStack() as stack:
         for marker in item.iter_markers(_REAL):
             from timeball.client.api.connection import parse_urls

@@ -3,15 +3,10 @@
 The threads of a virtual cluster's workers borrow the test's connections to see its rows, as
 Django's `LiveServerTestCase` does. Plain tasks then run one at a time, because a connection has
 only one stack of savepoints.
-
-For jobs that wait for a commit, the end of the application's outermost `atomic()` stands for it.
-Django has no hook there, so `Atomic.__exit__` is wrapped. Only Timeball's own `on_commit` callbacks
-are called.
 """
 
 from __future__ import annotations
 
-import functools
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -19,13 +14,11 @@ from functools import partial
 from typing import Any
 
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
-from django.db import connections, transaction
+from django.db import connections
 
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import Handler
-from timeball.client.outbox.adapters.django import is_in_atomic
 from timeball.client.tasks import Task
-from timeball.client.transport import guards
 
 
 class SharedConnections:
@@ -92,34 +85,3 @@ def _own_statement(
     if context["connection"].allow_thread_sharing:
         sql = f"{sql}\n-- thread {threading.get_ident()}"
     return execute(sql, params, many, context)
-
-
-@functools.cache
-def treat_atomic_as_commit() -> None:
-    """Install the wrapper, once. It does nothing while no test cluster is open."""
-    atomic: Any = transaction.Atomic
-    leave = atomic.__exit__
-
-    def leave_and_send(block: Any, *error: Any) -> None:
-        leave(block, *error)
-        # A plain `Guard` only forbids real clusters. A subclass means that a test cluster is open.
-        if any(type(guard) is not guards.Guard for guard in guards.ACTIVE):
-            _send(transaction.get_connection(block.using))
-
-    atomic.__exit__ = leave_and_send
-
-
-def _send(connection: Any) -> None:
-    """A rollback has already removed its callbacks."""
-    # Outside any block, Django has really committed and run the callbacks.
-    # `is_in_atomic` ignores the blocks of the `TestCase`.
-    if not connection.in_atomic_block or connection.needs_rollback or is_in_atomic(connection):
-        return
-    # A callback may run a job inline, whose own `atomic()` changes the list.
-    while entry := next(filter(_is_ours, connection.run_on_commit), None):
-        connection.run_on_commit.remove(entry)
-        entry[1]()
-
-
-def _is_ours(entry: tuple[Any, ...]) -> bool:
-    return str(getattr(entry[1], "__module__", "")).startswith("timeball.client.")

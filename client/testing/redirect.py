@@ -93,7 +93,7 @@ class Redirect(Guard):
         """Redirect all clients, and make the cluster's own the current client."""
         # That module imports Django, which is optional.
         if "django.db" in sys.modules:
-            from timeball.client.testing.django_transactions import treat_atomic_as_commit
+            from timeball.client.outbox.adapters.django_test_cases import treat_atomic_as_commit
 
             treat_atomic_as_commit()
         warn_of_real_workers()

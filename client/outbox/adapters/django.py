@@ -199,10 +199,10 @@ def after_commit(atomic: Sequence[BaseDatabaseWrapper], action: Callable[[], obj
         # Django drops a callback only with the savepoints of the enclosing blocks. A job must also
         # go with one of `transaction.savepoint()`, as the rows beside it do.
         callbacks: list[Any] = connection.run_on_commit
-        callbacks[-1] = (_SavepointsSoFar(connection), *callbacks[-1][1:])
+        callbacks[-1] = (SavepointsSoFar(connection), *callbacks[-1][1:])
 
 
-class _SavepointsSoFar:
+class SavepointsSoFar:
     """Contains the id of every savepoint that a connection has made. Django numbers them."""
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 from django.apps import apps
 from django.core.management import find_commands, load_command_class
 
+from timeball.client.outbox.adapters.django_test_cases import treat_atomic_as_commit
 from timeball.client.transport import guards
 
 
@@ -24,5 +25,6 @@ class Command(_replaced_command()):  # type: ignore[misc]
     """Runs the tests with real clusters forbidden; see `allow_real_cluster`."""
 
     def handle(self, *args: Any, **options: Any) -> Any:
+        treat_atomic_as_commit()  # also for a test that means to reach a real cluster
         with guards.forbidding():
             return super().handle(*args, **options)

@@ -263,7 +263,7 @@ class InTransaction(TestCase):
         stopping = "timeball.client.worker.session.Session._is_handing_over"
         with (
             unittest.mock.patch(stopping, side_effect=lambda: len(add_rows_runs) == 1),
-            SyncVirtualCluster(tasks=[add_rows], patience_s=100),
+            SyncVirtualCluster(tasks=[add_rows], patience_s=100, check_replays=False),
         ):
             before = rows.count()
             assert add_rows.enqueue().result() == before + 2

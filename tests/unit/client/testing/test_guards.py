@@ -255,7 +255,10 @@ def test_only_a_directory_in_the_temporary_one_is_no_real_cluster(tmp_path, monk
 
 
 DJANGO_PROJECT = {
-    "settings.py": "INSTALLED_APPS = ['timeball.client.django', 'shop']",
+    "settings.py": """
+INSTALLED_APPS = ["timeball.client.django", "shop"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3"}}
+""",
     "shop/management/commands/test.py": """
 from django.core.management.commands import test
 
@@ -265,11 +268,24 @@ class Command(test.Command):
         super().handle(*args, **options)
 """,
     "test_user.py": """
-from django.test import SimpleTestCase
-from timeball.client import SyncClient
+import tempfile
+from django.db import transaction
+from django.test import TestCase
+from timeball.client import SyncClient, task, use_client
 from timeball.testing import allow_real_cluster
 
-class Tests(SimpleTestCase):
+@task
+def confirm(): ...
+
+class Tests(TestCase):
+    def test_has_a_temporary_directory(self):
+        with SyncClient(f"dir:{tempfile.mkdtemp()}") as client, use_client(client):
+            for is_rolled_back in (True, False):
+                with transaction.atomic():
+                    confirm.enqueue()
+                    transaction.set_rollback(is_rolled_back)
+            assert len(list(client.jobs())) == 1
+
     def test_forgets(self):
         SyncClient().create()
 
