@@ -94,8 +94,8 @@ def leave_unread(store: Store, execution: Execution) -> None:
     if not unread or key is None or 0 < job.options.expires_ms <= store.log_time_ms:
         return
     # A task that never receives these messages would otherwise be started for ever.
-    has_received = len(table.message_ids) > table.unread
-    if not has_received and all(one.sent_ms <= job.created_ms for one in unread):
+    received = {one.message for one in table.checkpoints.values() if one.message_id}
+    if not any(one.name in received or one.sent_ms > job.created_ms for one in unread):
         return
     copy = NewJob(
         queue=job.queue,

@@ -13,9 +13,15 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from support.sim.mixed.programs import REQUEST
+from timeball.cluster.state.model.records import ExecutionState
 
 if TYPE_CHECKING:
     from support.sim.checks.mixed import MixedChecker, Tracked
+
+
+def _received_by(run: Tracked) -> list[str]:
+    stored = run.execution.table.checkpoints.values()
+    return [one.message_id for one in stored if one.message == REQUEST and one.message_id]
 
 
 class RequestsChecker:
@@ -23,7 +29,8 @@ class RequestsChecker:
 
     def __init__(self, jobs: MixedChecker) -> None:
         self._jobs, self._violated = jobs, jobs.around.violated
-        self._recipients: dict[str, str] = {}
+        self._recipients: dict[str, Tracked] = {}
+        self._received: set[str] = set()
         self._replies: defaultdict[str, set[str]] = defaultdict(set)
         self._latest: dict[tuple[str, str], str] = {}
         """By execution and request: its reply."""
@@ -33,17 +40,28 @@ class RequestsChecker:
         if (table := run.execution.table) is None:
             return
         held = [one.id for one in table.messages if one.name == REQUEST]
-        held += [one.message_id for one in table.checkpoints.values() if one.message == REQUEST]
-        for value in filter(None, held):
-            first = self._recipients.setdefault(value, run.job_id)
-            if first != run.job_id and run.entity and not self._forgets():
-                self._violated(f"request_twice: {value} has reached {first} and {run.job_id}")
+        received = _received_by(run)
+        for value in [*held, *received]:
+            first = self._recipients.setdefault(value, run)
+            if first.job_id != run.job_id and self._has_passed_on(first, value):
+                self._recipients[value] = run
+            elif first.job_id != run.job_id and run.entity and not self._forgets():
+                self._violated(
+                    f"request_twice: {value} has reached {first.job_id} and {run.job_id}"
+                )
+        self._received.update(received)
         for value, stored in table.replies():
             self._replies[value].add(reply := msgspec.msgpack.decode(stored.value))
             if self._latest.setdefault((run.id, value), reply) != reply and not run.is_rewound:
                 self._violated(f"request_twice: {value} has the replies {self._replies[value]}")
         if table.is_closed and table.unread:
             self._violated(f"request_lost: {run.id} has closed its inbox on {table.messages}")
+
+    def _has_passed_on(self, run: Tracked, value: str) -> bool:
+        """Whether a job has succeeded without a request, which its key's next job then gets."""
+        unread = [one.id for one in run.execution.table.messages]
+        has_it = value in self._received or value in [*unread, *_received_by(run)]
+        return run.execution.state is ExecutionState.SUCCEEDED and not has_it
 
     def _forgets(self) -> bool:
         """Whether a repeat may have come after both its receipt and its job were gone."""

@@ -78,9 +78,24 @@ async def test_a_repeat_of_a_passed_message_is_recognised():
 async def test_a_message_that_the_task_never_receives_starts_no_endless_chain():
     async with shop() as cluster:
         await send("ann", 1)
+        await asyncio.sleep(1)
         await send("ann", 2, "misspelt")
         await cluster.advance(minutes=5)
     assert saved == {"ann": [[1], []]}
+
+
+async def test_other_messages_keep_no_such_chain_going():
+    @task
+    async def talker() -> None:
+        run = current_execution()
+        await run.client.send_message(run.execution_id, "own")
+        await run.receive("own")
+        await run.sleep("pause", timedelta(seconds=10))
+
+    async with shop() as cluster, Worker(cluster.client(), tasks=[talker]):
+        await talker.asend_or_start("key", "misspelt")
+        await cluster.advance(minutes=1)
+        assert len([job async for job in cluster.client().jobs(task="talker")]) == 1
 
 
 async def test_a_message_to_one_job_starts_no_other():
