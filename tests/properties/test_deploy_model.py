@@ -5,11 +5,12 @@ import pytest
 from support.schedule_life.deploy_stories import play
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, 2, 3, 12])
 async def test_story_of_each_layout_agrees_with_the_model(seed):
+    """In story 12, a move and its rollback together take over ten minutes."""
     await play(seed)
 
 
-@pytest.mark.parametrize("seed", range(4, 500))
+@pytest.mark.parametrize("seed", range(500))
 async def test_seeded_story_agrees_with_the_model(seed):
     await play(seed)

@@ -24,7 +24,7 @@ from timeball.cluster.api.parsing.schedules import parse_schedule
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.writes.declarations.precedence import Precedence
 from timeball.cluster.api.writes.declarations.reconciler import owner_of
-from timeball.cluster.api.writes.declarations.rival_fleets import has_lasting_fleets, note_wait
+from timeball.cluster.api.writes.declarations.rival_fleets import end_wait, note_wait
 from timeball.cluster.api.writes.task_schedules import lookups
 from timeball.cluster.dispatch.worker_registry import Presence
 from timeball.cluster.state.model.records import Job
@@ -66,7 +66,10 @@ class Moves:
         # Without `queues`, a request may lack some of its program's names.
         if not self._body.queues or self._body.submit:
             return None
-        left = self._left_by(declared.module)
+        has_own = self._state.named(declared.name) is not None
+        if has_own and not self._body.prune:  # only a prune merges two schedules
+            return None
+        left = self._left_by(_program_of(declared.module))
         if not left or self._rule.drains(app_of_module(declared.module)):
             return None
         payload = decode_value(declared.job.payload, "payload")
@@ -83,7 +86,6 @@ class Moves:
         is_covered = known.queue in self._queues
         if is_covered and self._body.prune:
             return Former(known, job, "moves")
-        has_own = self._state.named(declared.name) is not None
         if has_own or (not is_covered and (len(found) > 1 or self.is_region(known))):
             return Former(known, job, "stays")
         return Former(known, job, self._fate(declared, known, job))
@@ -92,20 +94,15 @@ class Moves:
         self, declared: messages.DeclaredJob, known: Declaration, job: Job
     ) -> Literal["moves", "waits", "stays"]:
         services = self._call.services
-        app = app_of_module(known.module)
-        app_queue = (self._body.app_queues or {}).get(app, "")
-        # Two versions are a deploy, however long it takes.
-        is_deploy = self._rule.is_of_other_version(known)
-        may_be_region = not is_deploy and known.queue not in self._queues
-        if may_be_region and has_lasting_fleets(services, app, app_queue):
-            return "stays"
+        queue = declared.job.queue
         if not self.is_served(known, job):
+            if not self._rule.dry_run:
+                end_wait(services, known, queue)
             return "moves"
-        if is_deploy:
+        # Two versions are a deploy, however long it takes.
+        if self._rule.dry_run or self._rule.is_of_other_version(known):
             return "waits"
-        if not self._rule.dry_run and note_wait(services, known, declared.job.queue):
-            return "stays"
-        return "waits"
+        return "stays" if note_wait(services, known, queue) else "waits"
 
     def is_served(self, known: Declaration, job: Job) -> bool:
         """Return whether a worker runs that declares a schedule and serves its queue.
@@ -161,10 +158,9 @@ class Moves:
         if not (declaration and declaration.fingerprint and self._call.may_use(declaration.queue)):
             return True
         new = self._call.named_job(name)
-        if new is None or (declaration.module, new.options.task) != (
-            known.module,
-            job.options.task,
-        ):
+        if new is None or new.options.task != job.options.task:
+            return False
+        if _program_of(declaration.module) != _program_of(known.module):
             return False
         return _arguments_agree(name, msgpack.decode(new.payload), known, job)
 
@@ -178,11 +174,13 @@ class Moves:
         task = lookups.declared(self._state, job.options.task, app, known.queue)
         return task is not None and app_queue == lookups.app_queue_of(task)
 
-    def _left_by(self, module: str) -> dict[str, list[tuple[Declaration, Job]]]:
-        """Return the jobs that a module no longer declares, by task."""
-        if module not in self._left:
-            left = self._left[module] = {}
-            for known in self._state.declarations.of_module(module):
+    def _left_by(self, program: str) -> dict[str, list[tuple[Declaration, Job]]]:
+        """Return the jobs that a program has declared and the request lacks, by task."""
+        if program not in self._left:
+            left = self._left[program] = {}
+            for known in self._state.declarations:
+                if _program_of(known.module) != program:
+                    continue
                 # A declaration without a fingerprint only remembers a removal.
                 if known.fingerprint and known.name not in self._names:
                     job = self._call.named_job(known.name) or self._call.ended_schedule(known.name)
@@ -191,7 +189,7 @@ class Moves:
             for candidates in left.values():
                 # A covered queue comes first: the others may be regions.
                 candidates.sort(key=lambda each: each[0].queue not in self._queues)
-        return self._left[module]
+        return self._left[program]
 
     def _has_left(self, declared: messages.DeclaredJob, known: Declaration, job: Job) -> bool:
         now_ms = self._call.services.now_ms()
@@ -208,6 +206,12 @@ class Moves:
 def is_stopped(job: Job | None) -> bool:
     """Return whether a job is a schedule that has stopped because no code declares it."""
     return job is not None and job.recurrence is not None and bool(job.recurrence.stopped)
+
+
+def _program_of(module: str) -> str:
+    """Return where a task's name means one task: in its app, or else only in its module."""
+    app = app_of_module(module)
+    return f"{app}/" if app else module
 
 
 def _has_as_own(worker: Presence, task: str) -> bool:

@@ -30,8 +30,16 @@ def note_rival(services: Services, task: TaskDeclaration, queue: str) -> None:
 
 def note_wait(services: Services, known: Declaration, queue: str) -> bool:
     """Record that a schedule waits to move to `queue`. Return whether both fleets have lasted."""
-    subject = "wait", known.module, f"{known.queue}/{queue}"
-    return _note(services, subject, queue) >= LONGEST_DEPLOY_S
+    return _note(services, _wait_subject(known, queue), queue) >= LONGEST_DEPLOY_S
+
+
+def end_wait(services: Services, known: Declaration, queue: str) -> None:
+    """Forget a wait, so that deploys and rollbacks in quick succession do not add up."""
+    services.rivals.pop(_wait_subject(known, queue), None)
+
+
+def _wait_subject(known: Declaration, queue: str) -> Subject:
+    return "wait", known.module, f"{known.queue}/{queue}"
 
 
 def _note(services: Services, subject: Subject, queue: str) -> float:
@@ -59,12 +67,6 @@ def rivalry(services: Services, task: TaskDeclaration) -> str:
         f"for over ten minutes, and its users' schedules all run in {task.queue!r}; if both are "
         "meant to stay, give each App its own name"
     )
-
-
-def has_lasting_fleets(services: Services, app: str, app_queue: str) -> bool:
-    """Return whether two fleets have lasted that differ in any task. A new task shows none yet."""
-    subjects = (x for x in services.rivals if x == _subject(x[1], app, app_queue))
-    return any(_lasting_queue(services, subject) for subject in subjects)
 
 
 def next_lasting_s(services: Services) -> float:

@@ -114,14 +114,6 @@ async def worker_of_the_old_queue(site):
     return await site.fate()
 
 
-async def lasting_fleets(site):
-    async with site.fleet(code(plain=["a.mail"])), site.fleet(code(plain=["b.mail"])):
-        await asyncio.sleep(11 * 60)
-        await site.paused(code("a.bill", plain=["a.mail"]))
-        await site.apply(code("b.bill", plain=["b.mail"]))
-    return await site.fate()
-
-
 async def put_schedule(site):
     [mail] = tasks = code(plain=["a.mail"])
     await mail.aput_schedule("bill", YEARLY)
@@ -180,7 +172,6 @@ CASES = {
         deploys(lambda: code("a.bill"), lambda: code("b.bill")),
         "Moves",
     ),
-    "two fleets have lasted": (lasting_fleets, "Keeps both"),
     "the app has another queue": (
         deploys(lambda: code("a.bill"), lambda: code("b.bill", app=App("shop", queue="b"))),
         "Keeps both",
@@ -231,10 +222,7 @@ async def test_new_periodic_task_runs_in_both_regions_that_deploy_in_turn(site, 
     assert list(await site.states()) == ["a.bill", "a.report", "b.bill", "b.report"]
 
 
-async def test_task_moves_with_all_its_pauses_once_the_second_fleet_has_stopped(site):
-    async with site.fleet(code(plain=["a.mail"])), site.fleet(code(plain=["b.mail"])):
-        await asyncio.sleep(11 * 60)
-    await asyncio.sleep(3 * 60)
+async def test_task_moves_with_all_its_pauses(site):
     await site.paused(code("a.bill:early", "a.bill:late"))
     await site.apply(code("b.bill:early", "b.bill:late"))
     assert await site.states() == {"b.early": "paused", "b.late": "paused"}

@@ -267,6 +267,14 @@ async def test_moved_task_runs_each_time_once_through_a_deploy_and_its_rollback(
     assert shop.ran == list(zip("aabbbbaa", range(1, 9), strict=True))
 
 
+async def test_task_that_gets_another_module_name_and_queue_at_once_runs_each_time_once(shop):
+    new = shop.release("b", name="billing.bill", aliases=["bill"], module=UNIMPORTED_MODULE)
+    async with shop.fleet(shop.release("a")):
+        await shop.work(new, 2)
+    await shop.work(new, 2)
+    assert shop.ran == [("a", 1), ("a", 2), ("b", 3), ("b", 4)]
+
+
 async def test_due_run_that_moves_keeps_its_arguments_if_the_times_change(shop):
     cards = []
 
