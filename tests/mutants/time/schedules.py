@@ -10,8 +10,25 @@ RECORDS = "cluster/state/model/schedule_records.py"
 DELETIONS = "cluster/state/apply/deletions.py"
 TIMER_MODEL = "test_known_life_of_a_timer_follows_the_model"
 MODEL = "test_known_life_of_a_schedule_follows_the_model"
+DECLARATIONS = "cluster/api/writes/declarations"
 
 RULES = (
+    Mutant(
+        "declared-schedule-stops-while-declared",
+        "A schedule that running code declares does not stop.",
+        f"{DECLARATIONS}/code_reconciler.py::CodeReconciler._plan_stop",
+        "self._rule.is_declared(known.name) and not self._rule.force",
+        "False",
+        ["test_deleted_schedule_stops_after_the_hold_and_is_listed_with_the_reason"],
+    ),
+    Mutant(
+        "moving-schedule-runs-twice",
+        "A task that changes its queue runs each time once, also while both fleets run.",
+        f"{DECLARATIONS}/code_reconciler.py::CodeReconciler.plan",
+        'former is not None and former.fate == "waits"',
+        "False",
+        ["test_moved_task_runs_each_time_once_through_a_deploy_and_its_rollback"],
+    ),
     Mutant(
         "catch-up-runs-skip-each-other",
         "Catch-up runs wait in line, whatever the overlap rule.",

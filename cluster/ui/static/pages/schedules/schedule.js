@@ -63,7 +63,7 @@ export function SchedulePage({ id, query }) {
 function scheduleState({ state, timetable }) {
   if (state !== "active") return state;
   if (timetable?.parked) return "parked";
-  return timetable?.paused ? "paused" : "active";
+  return timetable?.paused || timetable?.stopped ? "paused" : "active";
 }
 
 /**
@@ -76,11 +76,13 @@ function details({ job, explained, schedule }, at) {
   const skips = explained.timetable.skipped_times ?? [];
   const { health } = explained;
   const afterEnd = schedule.type === "interval" && schedule.after_end;
-  const waits = afterEnd && job.state === "active" && !paused && !parked;
-  const trouble = !parked && !(paused && health?.status === "paused") && health?.cause;
+  const { stopped } = explained.timetable;
+  const waits = afterEnd && job.state === "active" && !paused && !parked && !stopped;
+  const trouble = !parked && !stopped && !(paused && health?.status === "paused") && health?.cause;
   const all = html`<a href=${href("executions", "", { job: job.job_id })}>Search all runs</a>`;
   return html`
     ${parked && notice("bad", html`<strong>The schedule has stopped.</strong> ${parked}. Edit or resume it.`)}
+    ${stopped && notice("warning", html`<strong>The schedule has stopped:</strong> ${stopped}. It returns when code declares it again.`)}
     ${trouble && notice(toneOf(health.status) === "bad" ? "bad" : "warning", trouble)}
     ${paused && notice("warning", html`<strong>Paused since ${dateTime(paused.since_at)}.</strong> ${resumes_at && `It resumes at ${dateTime(resumes_at)}. `}${paused.reason && `Reason: ${paused.reason}`}`)}
     ${skips.length > 0 && notice("info", html`<strong>It skips ${plural(skips.length, "run")}:</strong> ${skips.map((at) => dateTime(at)).join("; ")}`)}

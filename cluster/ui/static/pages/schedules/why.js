@@ -56,6 +56,8 @@ async function answer(job, atMs) {
       text: `The schedule has been paused since ${dateTime(paused.since_at)}.${reason}`,
     };
   }
+  if (timetable.stopped && toMs(planned_at) < atMs)
+    return { tone: "warning", text: `The schedule has stopped: ${timetable.stopped}.` };
   if (parked && toMs(planned_at) < atMs)
     return { tone: "bad", text: `The schedule has stopped: ${parked}` };
   if (job.state !== "active" && toMs(planned_at) < atMs)
