@@ -133,7 +133,7 @@ def test_an_incompatible_deploy_fails_until_its_rollback(jobs, model, checkout, 
 
 BEFORE_THE_AGENTS = """
             for step in "ab":
-                await run.sleep(f"pause {step}", 600_000)
+                await run.sleep(f"pause {step}", world.pause)
                 await run.checkpoint(f"load {step}", int)
             for role in ["Shorten.", "Summarise."]:"""
 BESIDE_THE_APPROVAL = f"""
@@ -155,6 +155,7 @@ def test_new_calls_before_a_difference_do_not_end_its_refusal(
 ):
     effects = deployed(jobs, model, pydantic_ai, checkout)
     checkout.world.start = asyncio.create_task
+    checkout.world.pause = timedelta(minutes=10)
     roll_back = checkout.edit("tasks", old, new.replace(" " * 12, " " * 4).lstrip())
     checkout.deploy()
     jobs.send("approval", None)
