@@ -56,7 +56,7 @@ def durable() -> None:
     """
 
 
-_unchecked = flag("--unchecked", "Use what is stored under NAME even if the arguments differ.")
+_unchecked = flag("--unchecked", "A replay may add this call, leave it out or change it.")
 
 
 @durable.command(context_settings={"allow_interspersed_args": False})
