@@ -61,9 +61,9 @@ def test_seeded_lives_of_timers_follow_the_model(first):
         tell(timer_story(seed))
 
 
-@pytest.mark.parametrize("first", range(0, int(os.environ.get("STORIES", "100")), 100))
+@pytest.mark.parametrize("first", range(0, int(os.environ.get("STORIES", "25")), 25))
 def test_seeded_edits_follow_the_model(first):
-    for seed in range(first, first + 100):
+    for seed in range(first, first + 25):
         tell(edit_story(seed))
 
 

@@ -222,11 +222,7 @@ class Model:
             return False
         is_deploy = self.kind in ("declared", "file")
         if record and record.is_paused and record.is_over(now) and not (is_update or is_deploy):
-            if new.until and new.until < now and (new != record.definition or self.kind == "plain"):
-                return False
-            self.decided_by.append(2)
-            record.is_paused, record.resumes_at, record.skips = False, None, 0
-            record.handled = now
+            return self._put_after_pause(new, caller)
         if record and record.has_ended(now):
             if new == record.definition and self.kind != "plain":
                 return True
@@ -247,6 +243,17 @@ class Model:
         elif new.immediately and new.start and abs(new.start - now) <= CLOCK_ERROR:
             self.decided_by.append(4)
         return True
+
+    def _put_after_pause(self, new, caller):
+        """Rule 2: a put ends a paused schedule whose last time has passed, unless it is refused."""
+        record, before = self.record, copy(self.record)
+        self.decided_by.append(2)
+        record.is_paused, record.resumes_at, record.skips = False, None, 0
+        record.handled = self.now
+        is_accepted = self.put(new, caller)
+        if not is_accepted:
+            vars(record).update(vars(before))
+        return is_accepted
 
     def _begin(self, new):
         record = Record(new, handled=self.now)
