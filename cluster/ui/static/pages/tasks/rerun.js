@@ -37,11 +37,26 @@ function changes(shown, edited) {
 }
 
 /**
+ * Returns the payload that an execution ran with. Its schedule may have been edited since.
  * @param {Api.JobView} job
- * @param {string} id The execution, whose arguments may differ from those of its schedule.
+ * @param {string} id
  */
-export async function rerunDialog({ queue, task, timetable, idempotency_key, debounce }, id) {
-  const { payload } = await getVerbatim(path`v1/executions/${id}`);
+async function payloadOf({ job_id, timetable, version }, id) {
+  if (!timetable || version === 1) return (await getVerbatim(path`v1/jobs/${job_id}`)).payload;
+  /** @type {Api.SearchPage} */
+  const page = await getVerbatim(path`v1/history/executions?text=${id}&job=${job_id}`);
+  const run = page.executions.find((one) => one.execution_id === id);
+  if (!run) throw new Error("The arguments of this run are no longer in the history.");
+  return run.payload;
+}
+
+/**
+ * @param {Api.JobView} job
+ * @param {string} id The execution.
+ */
+export async function rerunDialog(job, id) {
+  const { queue, task, timetable, idempotency_key, debounce } = job;
+  const payload = await payloadOf(job, id);
   const shown = editable(maskedArguments(payload));
   const hidden = sensitiveNames(payload);
   const send = sendingOnce();
