@@ -137,6 +137,7 @@ async def test_values_are_freed_after_a_hook_that_outlasts_the_report(request):
 
 
 @pytest.mark.parametrize("begins", ["before the end", "after the end"])
+@pytest.mark.usefixtures("with_store")
 async def test_a_call_in_a_thread_that_outlasts_its_run_raises(monkeypatch, begins):
     """It must neither return a value that has been freed, nor run its function again."""
     paused, resume, outcome, made = threading.Event(), threading.Event(), Future(), []
