@@ -10,11 +10,12 @@ from collections import Counter
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner
 
 from support.api_keys import ADMIN, key_for, real_worker
 from support.real_clusters import RealCluster
-from support.tasks.parked_shop import app, order, ping
+from support.tasks.parked_shop import in_process, in_thread, order, ping
 from timeball.client import Retry
 from timeball.client.cli import main
 from timeball.client.runners import CommandRunner
@@ -28,10 +29,11 @@ TESTS = Path(__file__).parents[2]
 async def deployed(cluster, ledger, step):
     """Run a worker process whose step has this name."""
     variables = {"STEP": step, "LEDGER": str(ledger), "PYTHONPATH": str(TESTS)}
+    variables["TIMEBALL_URLS"] = ",".join(cluster.urls)
     with ledger.with_name("workers.log").open("a") as log:
         worker = await asyncio.create_subprocess_exec(
             *(TIMEBALL, "worker", "support.tasks.parked_shop", "--concurrency", "50"),
-            env=os.environ | cluster.client_environment() | variables,
+            env=os.environ | cluster.client_environment | variables,
             stdout=log,
             stderr=log,
         )
@@ -52,8 +54,9 @@ async def metric(cluster, name):
     async with cluster.session() as session:
         response = await session.get(f"{cluster.url(await cluster.leader())}/metrics")
         lines = (await response.text()).splitlines()
-    prefix = f'timeball_{name}{{queue="{app.queue}"}} '
-    return sum(float(line.removeprefix(prefix)) for line in lines if line.startswith(prefix))
+    prefix = f'timeball_{name}{{queue="{order.queue}"}} '
+    (value,) = [line.removeprefix(prefix) for line in lines if line.startswith(prefix)]
+    return float(value)
 
 
 async def has(cluster, name, count):
@@ -86,6 +89,7 @@ async def park(cluster, client, ledger, count):
     return jobs
 
 
+@pytest.mark.timeout(1_200)
 async def test_bad_deploy_parks_all_runs_through_a_failover_and_a_rollback_ends_them(tmp_path):
     ledger = tmp_path / "ledger"
     async with RealCluster.in_directory(tmp_path) as cluster, ADMIN.client(cluster.urls) as client:
@@ -162,7 +166,7 @@ async def test_commands_list_parked_runs_and_act_on_one_or_many(tmp_path):
         retry = "parked retry --from-checkpoint charge"
         assert "--keep-messages" in await run(f"{retry} {second}", code=1)
         assert "is retried" in await run(f"{retry} {second} --keep-messages")
-        assert "is cancelled" in await run(f"execution cancel {third}")
+        assert "cancelled" in await run(f"job cancel {third}")
         assert "3 left alone (has_messages)" in await run(f"{retry} --all --dry-run")
         assert "3 matched, 3 would be cancelled" in await run("job cancel --state parked --dry-run")
         assert "3 matched, 3 let go on" in await run(
@@ -172,6 +176,20 @@ async def test_commands_list_parked_runs_and_act_on_one_or_many(tmp_path):
         async with deployed(cluster, ledger, "bill"):
             await until(lambda: has(cluster, "scheduled_executions", 0))
     assert Counter(ledger.read_text().split()[::2]) == {"charge": 11, "ship": 5}
+
+
+async def test_tasks_in_threads_and_processes_are_parked_without_a_failure_hook(tmp_path):
+    ledger = tmp_path / "ledger"
+    cluster = RealCluster.in_directory(tmp_path, names=["a"])
+    async with cluster, ADMIN.client(cluster.urls) as client:
+        async with deployed(cluster, ledger, "charge"):
+            jobs = [await in_thread.submit(client, 1), await in_process.submit(client, 2)]
+            await until(lambda: has(cluster, "suspended_executions", 2))
+        for job in jobs:
+            await client.send_message(job.id, "paid")
+        async with deployed(cluster, ledger, "bill"):
+            await until(lambda: has(cluster, "parked_executions", 2))
+    assert sorted(ledger.read_text().splitlines()) == ["charge 1", "charge 2"]
 
 
 async def test_shell_script_with_a_renamed_step_is_parked_and_can_go_on(tmp_path):

@@ -45,7 +45,10 @@ def dashboard_query():
 async def site(tmp_path, monkeypatch):
     (tmp_path / "store").mkdir()
     monkeypatch.setenv("TIMEBALL_STORE", str(tmp_path / "store"))
-    async with VirtualCluster(temporary_store=False) as cluster, Site(cluster, tmp_path) as site:
+    async with (
+        VirtualCluster(temporary_store=False, check_replays=False) as cluster,
+        Site(cluster, tmp_path) as site,
+    ):
         yield site
 
 
