@@ -194,7 +194,7 @@ class EnqueueMethods(Generic[P, R]):
         """Send a message to the unfinished job of a key, and first enqueue it if there is none.
 
         Both are one operation, which uses an outbox like `enqueue`. The handle is `merged` if the
-        job existed. A task that returns only after `close_inbox` misses no such message.
+        job existed. If the job returns without receiving the message, the key's next job gets it.
 
         Args:
             key: The job's idempotency key, which it holds until it ends.

@@ -161,7 +161,7 @@ def first_checkpoint_meanwhile(*_):
 
 @task
 def step() -> None:
-    print(current_execution().sync.checkpoint("step", lambda: "done"))
+    current_execution().sync.checkpoint("step", print, "done")
 
 event.listen(orm.Session, "after_begin", first_checkpoint_meanwhile)
 with ImmediateCluster(), orm.Session(create_engine("sqlite://")) as session:
