@@ -85,6 +85,18 @@ async def test_exec_worker_runs_a_command_for_each_attempt_and_stores_its_output
         assert f"{flaky.execution_id}, attempt 2: exit code 0" in printed
 
 
+async def test_exec_worker_runs_only_the_tasks_that_it_names(shared_cluster) -> None:
+    arguments = ("--queue", "named", "--exec", "echo ran", "--task", "resize")
+    async with (
+        APP.client(shared_cluster.urls, read_your_writes=True) as client,
+        worker(shared_cluster, *arguments),
+    ):
+        other = await client.create(queue="named", payload={"task": "send", "args": {}})
+        own = await client.create(queue="named", payload={"task": "resize", "args": {}})
+        assert (await ended(client, own.execution_id or "")).result == "ran"
+        assert not (await client.execution(other.execution_id or "")).attempts
+
+
 async def test_exit_code_65_dead_letters_the_job_and_a_cancel_terminates_the_command(
     shared_cluster, tmp_path: Path
 ) -> None:

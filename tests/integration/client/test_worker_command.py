@@ -117,7 +117,8 @@ async def test_worker_process_over_its_memory_limit_is_replaced(project):
 @pytest.mark.parametrize("options", ["", "--processes 2"])
 async def test_first_signal_drains_the_workers_and_a_second_releases_their_jobs(project, options):
     worker = await project.run(f"worker tasks {options}")
-    finishes, hangs = await project.submit(until="go"), await project.submit(until="never")
+    finishes = await project.submit(until="go")
+    hangs = await project.submit(attempts=2, until="never")
     await worker.expect("working", 2)
     os.killpg(worker.process.pid, signal.SIGINT)
     await worker.expect("stopping when the running jobs end")

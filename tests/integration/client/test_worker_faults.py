@@ -139,7 +139,7 @@ async def test_a_signal_just_after_a_worker_has_replaced_its_process_stops_it_cl
 async def test_a_recycled_process_ends_despite_a_thread_and_is_replaced_despite_a_task(project):
     worker = await project.run("worker tasks --max-jobs 1 --drain 1ms")
     leaker = await project.result(await project.call("leak"))
-    hung = await project.call("hang")
+    hung = await project.call("hang", attempts=2)
     await worker.expect(f"began {hung}")
     await until(lambda: has_ended(leaker))
     await worker.expect(r"thread 'leaked' is at")
@@ -152,7 +152,7 @@ async def test_a_recycled_process_ends_despite_a_thread_and_is_replaced_despite_
 
 async def test_ctrl_c_does_not_use_the_attempt_of_a_task_with_a_subprocess(project):
     worker = await project.run("worker tasks")
-    job = await project.call("shell")
+    job = await project.call("shell", attempts=2)
     await worker.expect("shell began")
     os.killpg(worker.process.pid, signal.SIGINT)
     assert await worker.exit_code() == 0

@@ -66,19 +66,20 @@ async def test_a_stuck_task_is_reported_and_its_process_is_replaced(project, opt
     assert "Traceback" not in worker.output
 
 
-async def test_a_supervisor_releases_the_job_that_outlasts_the_drain(project):
+@pytest.mark.parametrize(("attempts", "ending"), [(2, (0, "released")), (1, (1, "failed"))])
+async def test_a_supervisor_reports_the_job_that_outlasts_the_drain(project, attempts, ending):
     worker = await project.run(f"{WORKER} --max-jobs 100 --drain 1ms")
-    hung = await project.call("hang")
+    hung = await project.call("hang", attempts=attempts)
     await worker.expect("hanging")
     worker.process.terminate()
     assert await worker.exit_code() == 0
     view = await project.client.execution(hung, consistency="strong")
-    assert (view.attempts_used, view.attempts[0].outcome) == (0, "released")
+    assert (view.attempts_used, view.attempts[0].outcome) == ending
 
 
 async def test_a_job_whose_program_is_killed_at_the_exit_deadline_is_released(project):
     worker = await project.run(f"{WORKER} --drain 1ms")
-    job = await project.call("block")
+    job = await project.call("block", attempts=2)
     await worker.expect("blocking")
     worker.process.terminate()
     await worker.exit_code()

@@ -231,7 +231,7 @@ async def test_stopping_worker_releases_a_job_that_hangs_in_the_unread_log(
         project.write(UNREAD_TASKS)
         worker = await project.run("worker tasks --drain 100ms")
         await worker.ready()
-        job = await project.call("prints")
+        job = await project.call("prints", attempts=2)
         await until_noted(project, "printing")
         worker.process.terminate()
         async with asyncio.timeout(60):

@@ -76,9 +76,9 @@ class Project:
         self.programs.append(Program(process))
         return self.programs[-1]
 
-    async def submit(self, **args):
+    async def submit(self, attempts=1, **args):
         payload = {"task": "work", "args": args}
-        job = await self.client.create(queue=self.queue, payload=payload, retry=Retry(1))
+        job = await self.client.create(queue=self.queue, payload=payload, retry=Retry(attempts))
         return job.execution_id
 
     async def call(self, task, *args, attempts=1, **options):
