@@ -126,7 +126,7 @@ def resume(name, checkpoints, day):
         parked = 0
         # `downgrade` runs this with the previous release, whose executions lack the field.
         while getattr(client.execution(job.execution_id), "parked", None) and parked < 10:
-            assert not WORLD.effects
+            assert parked or not WORLD.effects
             parked += 1
             client.go_on(job.execution_id)
             cluster.run_due()

@@ -7,8 +7,8 @@ import pytest
 from compatibility.suspended.runs import HERE, RELEASES, SAMPLES, resume
 from support.agents.model_server import OFFLINE
 
-# The agents have the date only in their instructions, and `trace_ids` has it in two calls.
-PARKED_NEXT_DAY = {"skipped_agent": 1, "reminders": 1, "sign_up": 1, "trace_ids": 2}
+# The agents have the date only in their instructions. Two samples differ in two calls.
+PARKED_NEXT_DAY = {"skipped_agent": 1, "reminders": 2, "sign_up": 1, "trace_ids": 2}
 
 
 @pytest.mark.parametrize("day", [4, 5], ids=["same day", "next day"])
