@@ -249,7 +249,7 @@ class Pause(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Parked(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Why a run is parked, as its worker has reported it; see `apply.durable.parking`."""
+    """Why a run is parked, as its worker has reported it; see `durable_operations.parking`."""
 
     difference: str
     """Identifies what differs. Only workers interpret it. "" if the run cannot go on."""

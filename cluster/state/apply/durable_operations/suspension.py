@@ -17,14 +17,13 @@ from timeball.cluster.state.apply.durable import (
     backpressure,
     deadlocks,
     overdraft,
-    parking,
     pins,
     reply_copies,
     tables,
 )
 from timeball.cluster.state.apply.durable.replies import announce
 from timeball.cluster.state.apply.durable.tables import warn
-from timeball.cluster.state.apply.durable_operations import checkpoints
+from timeball.cluster.state.apply.durable_operations import checkpoints, parking
 from timeball.cluster.state.apply.executions import finish_cancelled, reschedule
 from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.model.durable import TABLE_BYTES

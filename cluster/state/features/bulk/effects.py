@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.apply import budget, cancellation
-from timeball.cluster.state.apply.durable import parking, replays
+from timeball.cluster.state.apply.durable import replays
 from timeball.cluster.state.apply.durable.tables import start_deadline, wake
+from timeball.cluster.state.apply.durable_operations import parking
 from timeball.cluster.state.apply.job_updates import update_job
 from timeball.cluster.state.apply.jobs import cancel_job
 from timeball.cluster.state.archived.dead_letters import letters_moved, replay_archived

@@ -18,6 +18,7 @@ from timeball.client import (
 )
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.background import parked_runs
+from timeball.cluster.state.apply.durable_operations import parking
 from timeball.cluster.state.machine import StateMachine
 
 CARD = "4111111111111111"
@@ -138,7 +139,7 @@ async def test_backoff_cures_a_run_without_a_change_of_workers(shop, monkeypatch
 
 async def test_many_parked_runs_share_their_tries_and_a_rollback_wakes_all(shop, monkeypatch):
     monkeypatch.setattr(parked_runs, "BATCH", 7)
-    monkeypatch.setattr("timeball.cluster.state.apply.durable.parking.TRY_INTERVAL_MS", 10_000)
+    monkeypatch.setattr(parking, "TRY_INTERVAL_MS", 10_000)
     jobs = await shop.park(30)
     await shop.cluster.advance(seconds=55)
     leases = [(await shop.view(job)).attempts[-1].number for job in jobs]
