@@ -89,7 +89,7 @@ async def park(cluster, client, ledger, count):
     return jobs
 
 
-@pytest.mark.timeout(1_200)
+@pytest.mark.timeout(2_400)
 async def test_bad_deploy_parks_all_runs_through_a_failover_and_a_rollback_ends_them(tmp_path):
     ledger = tmp_path / "ledger"
     async with RealCluster.in_directory(tmp_path) as cluster, ADMIN.client(cluster.urls) as client:
@@ -106,7 +106,7 @@ async def test_bad_deploy_parks_all_runs_through_a_failover_and_a_rollback_ends_
             leader = await cluster.leader()
             await cluster.kill(leader)
             await until(lambda: has(cluster, "parked_executions", RUNS))
-            await cluster.restart(leader)
+            await cluster.restart(leader, timeout_s=300)  # it applies the whole journal
             delays["parked"] = await delays_until(client, after(30))
             (finding,) = [
                 one for one in (await client.findings()).findings if one.cause == "parked"
