@@ -184,6 +184,7 @@ async def test_each_call_survives_a_wait_that_outlasts_the_history_and_the_keys(
     assert wrong == {}
     refused = {name for name, x in before.items() if isinstance(x[0], Exception)}
     assert refused == {
+        "batch",
         "lookup of another task",
         "lookup of no job",
         "late message",

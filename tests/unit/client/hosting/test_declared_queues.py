@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from support.auth_nodes import AuthNodes
 from support.raft_harness import virtual
-from timeball.client import App, Every, NewJob, RateLimit, Worker, task
+from timeball.client import App, Every, NewJob, Overloaded, RateLimit, Worker, task
 from timeball.client.api import queues as queue_calls
 from timeball.client.errors import InvalidRequest, PermissionDenied, Unavailable
 from timeball.client.messages import DeclaredQueue, NewStep, QueueDeclarations, QueueSettings
@@ -296,14 +296,13 @@ def test_inline_clusters_apply_limits_before_the_first_job(kind):
         assert len(app.peaks) == 2
 
 
-def test_enqueue_many_logs_how_many_jobs_were_refused(caplog):
+def test_enqueue_many_raises_at_a_declared_quota():
     app = release(max_pending=2)
     with RecordingCluster():
         app.ingest.enqueue_many([()])
-        assert "refused" not in caplog.text
-        jobs = app.ingest.enqueue_many([()] * 3)
-    assert [job.status for job in jobs] == ["created", "refused", "refused"]
-    assert caplog.text.count("refused 2 of 3 jobs") == 1
+        with pytest.raises(Overloaded, match="1 of the 3 jobs exist") as caught:
+            app.ingest.enqueue_many([()] * 3)
+    assert [job.status for job in caught.value.jobs] == ["created", "refused", "refused"]
 
 
 async def test_app_without_tasks_limits_the_other_tasks_of_its_module(cluster, monkeypatch):
