@@ -478,6 +478,11 @@ class Recorder:
                 append(PauseJob(job.id), ResumeJob(job.id))
                 last = Advance(job.id, job.version, job.planned_ms, (), job.planned_ms, ended=True)
                 append(AdvanceTimetables([last]))
+        carried = operations.CarriedRecord(3, now_ms - 1, 1, True, "moving", now_ms + 60_000)
+        moved = NewJob("ends", b"\x80", now_ms + 1, timetable=Timetable((rule,)))
+        put = PutJob("ends.carried", moved, record=carried)
+        if self.machine.level >= put.required_level():
+            append(put)
 
     def record_requests(self) -> None:
         """Append entries in which a job waits for a reply, and gets each kind of outcome."""
