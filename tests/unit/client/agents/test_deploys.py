@@ -146,20 +146,18 @@ BESIDE_THE_APPROVAL = f"""
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "wait_s"),
-    [("for role in prompts.ROLES:", BEFORE_THE_AGENTS, 1_200), (APPROVAL, BESIDE_THE_APPROVAL, 0)],
+    ("old", "new"),
+    [("for role in prompts.ROLES:", BEFORE_THE_AGENTS), (APPROVAL, BESIDE_THE_APPROVAL)],
     ids=["waits", "a branch"],
 )
-def test_new_calls_before_a_difference_do_not_end_its_refusal(
-    jobs, model, checkout, old, new, wait_s
-):
+def test_new_calls_before_a_difference_do_not_end_its_refusal(jobs, model, checkout, old, new):
     effects = deployed(jobs, model, pydantic_ai, checkout)
     checkout.world.start = asyncio.create_task
     checkout.world.pause = timedelta(minutes=10)
     roll_back = checkout.edit("tasks", old, new.replace(" " * 12, " " * 4).lstrip())
     checkout.deploy()
     jobs.send("approval", None)
-    jobs.cluster.advance(timedelta(seconds=wait_s + 3))
+    jobs.cluster.advance(timedelta(seconds=3))
     assert {type(each) for each in jobs.cluster.errors} == {CheckpointMismatch}
     assert len(jobs.cluster.errors) > 1, "the retry is refused too"
     roll_back()
