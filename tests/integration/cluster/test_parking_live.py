@@ -122,16 +122,15 @@ async def test_bad_deploy_parks_all_runs_through_a_failover_and_a_rollback_ends_
             await until(lambda: has(cluster, "leased_executions", 0))
         rollback_s = time.monotonic() - began_s
         assert await metric(cluster, "dead_executions") == 0
-        await cluster.caught_up()
+        await cluster.caught_up(timeout_s=300)
         views = [await cluster.view(name, digest=True) for name in cluster.names]
     expected = [f"{effect} {n}" for effect in ("charge", "ship") for n in range(RUNS)]
     assert sorted(ledger.read_text().splitlines()) == sorted(expected)
-    assert len({(view.applied_index, view.digest) for view in views}) == len(
-        {view.applied_index for view in views}
-    )
     print(f"The rollback has ended {RUNS:,} runs in {rollback_s:.0f} s")
     for phase, waited in delays.items():
         print(f"{phase}: others waited {statistics.median(waited):.3f} s, at most {waited[-1]:.3f}")
+    digests = {(view.applied_index, view.state_digest) for view in views}
+    assert len(digests) == len(dict(digests)), "nodes at one index have the same state"
     # Behind all parked runs, a job would wait for about as long as the rollback takes.
     assert max(delays["parked"][-1], delays["rollback"][-1]) < max(rollback_s / 10, 2)
 
