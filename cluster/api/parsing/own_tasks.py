@@ -1,6 +1,6 @@
 """Only an admin defines a job of Timeball's own tasks.
 
-Their arguments are a shell command, or a message and its recipients. So whoever writes them acts
+Their arguments are a shell command, or a message and its recipients. So a key that writes them acts
 with the rights of the worker, which no other role is meant to have.
 
 To define a job is to create it, to change it, or to declare a task that leads to it. Running it

@@ -86,6 +86,14 @@ RULES = (
         ["test_trigger_at_a_nominal_time_becomes_that_scheduled_occurrence"],
     ),
     Mutant(
+        "trigger-takes-an-earlier-id",
+        "No two triggered runs have one id, even if the first has left memory.",
+        f"{TIMETABLES}::trigger_job",
+        "max(store.log_time_ms, recurrence.triggered_ms + 1)",
+        "store.log_time_ms",
+        ["test_triggers_get_other_ids_while_log_time_stands_still"],
+    ),
+    Mutant(
         "edit-goes-back-in-time",
         "An edit does not repeat a nominal time that has passed.",
         f"{TIMETABLES}::reset_to_present",

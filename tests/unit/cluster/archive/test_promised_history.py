@@ -125,7 +125,7 @@ async def test_a_full_archive_of_many_queues_follows_the_model(tmp_path, seed):
         largest = max(map(len, kept.values()))
         for lane in shortened:
             assert kept[lane] == lanes[lane][-len(kept[lane]) :]
-            assert len(kept[lane]) >= largest - 256, "a lane gives way only while it is the largest"
+            assert len(kept[lane]) >= largest - 256, "only the largest lane loses history"
         assert cluster.archive().fullness_pct < 60
 
 
