@@ -28,8 +28,10 @@ from timeball.cluster.state.store import Store
 
 MIN_BACKOFF_MS: Final = 5_000
 MAX_BACKOFF_MS: Final = 300_000
-TRY_INTERVAL_MS: Final = 20
-"""The parked runs of a queue share one try in this time, so that they leave its workers free."""
+TRY_INTERVAL_MS: Final = 250
+"""The parked runs of a queue share one try in this time, so that they leave even slow workers free.
+A rollback does not wait for that; see `background.parked_runs`.
+"""
 
 
 def park(store: Store, execution: Execution, reported: Parked) -> int:
