@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any
 
 from pydantic.json_schema import GenerateJsonSchema
@@ -121,6 +122,11 @@ class PydanticSchemas(GenerateJsonSchema):
             return self._closed(schema, self._with_aliases(schema["fields"], described))
         if kind in ("dataclass-args", "typed-dict"):
             return self._closed(schema, described)
+        if kind == "dataclass" and self._is_sent_by_msgspec and "properties" in described:
+            # Pydantic leaves out a field with `init=False` and no default, but msgspec sends it.
+            for field in dataclasses.fields(schema["cls"]):
+                if not field.init:
+                    described["properties"].setdefault(field.name, {})
         is_smart = kind == "union" and schema.get("mode") != "left_to_right"
         return with_facts(described, is_smart=is_smart and "anyOf" in described)
 

@@ -161,6 +161,27 @@ async def test_a_job_with_a_renamed_field_waits_for_a_worker_that_has_it():
     assert paid == [500]
 
 
+@dataclass
+class Line:
+    price: int
+    count: int = 1
+    total: int = field(init=False)
+
+    def __post_init__(self):
+        self.total = self.price * self.count
+
+
+@pytest.mark.parametrize("kind", [Line, Line | ChargeModel])
+def test_a_field_that_the_class_computes_is_known(timeball_immediate, kind):
+    def echo(line):
+        return line
+
+    echo.__annotations__ = {"line": kind, "return": kind}
+    assert task(echo).enqueue(Line(2, 3)).result().total == 6
+    with pytest.raises(ValueError, match="has no field 'number'"):
+        decode_value(value_type(kind), {"price": 2, "number": 3, "total": 6})
+
+
 @pytest.mark.parametrize("decode", [decode_value, decode_message])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_stored_value_may_have_further_fields_but_no_renamed_one(kind, decode):
