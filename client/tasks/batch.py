@@ -60,6 +60,7 @@ from timeball.client.tasks.step_arguments import (
     read_parents_blocking,
 )
 from timeball.client.values.annotations import Unresolved, fields_of, members, resolve, signature_of
+from timeball.client.values.equality import own_verdict
 from timeball.client.values.numpy_values import is_array_class
 from timeball.client.values.plain import copy_plain
 from timeball.client.values.value_types import item_type
@@ -214,8 +215,8 @@ class BatchTask(Task[[T], R]):
                     returned = function() if blocking else await function()
                     results = _one_each(returned, len(jobs))
                     call.check_return()  # after a generator has run, and before a hook commits
-                    # The results may follow either order, which matters unless they are the same.
-                    if _is_reordered(given, items) and any(x is not results[0] for x in results):
+                    # The results may follow either order, which matters unless they are equal.
+                    if _is_reordered(given, items) and not _are_equal(results):
                         return [ResultNotStored(_REORDERED)] * len(jobs)
                     return results
         except Snooze as snooze:
@@ -464,6 +465,10 @@ def _is_reordered(given: list[Any], original: list[Any]) -> bool:
     now = list(map(id, given))
     before = list(map(id, original))
     return now != before and sorted(now) == sorted(before)
+
+
+def _are_equal(results: Sequence[object]) -> bool:
+    return all(each is results[0] or own_verdict(results[0], each) for each in results)
 
 
 def _only(returned: object) -> object:

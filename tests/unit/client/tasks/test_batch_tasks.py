@@ -648,6 +648,7 @@ def test_inline_clusters_run_what_is_due_as_batches(app, calls):
         (lambda texts: texts.reverse() or map(str.upper, texts), True),
         (lambda texts: texts.sort(), False),  # no job has a result
         (lambda texts: texts.sort() or [None] * 3, False),
+        (lambda texts: texts.sort() or [f"one of {len(texts)}" for _ in texts], False),
         (lambda texts: [texts.pop(0).upper() for _ in range(3)], False),
         (lambda texts: texts.__setitem__(0, "B") or texts, False),
     ],
