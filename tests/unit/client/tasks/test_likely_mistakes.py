@@ -11,7 +11,7 @@ from unittest import mock
 import msgspec
 import pytest
 
-from timeball import App, Retry, Workflow, current_execution, task
+from timeball import App, Every, Retry, Workflow, current_execution, task
 from timeball.client import SyncTaskJob, TaskJob, UsageWarning, Worker, current_sync_client
 from timeball.client.runtime import mistakes
 
@@ -36,6 +36,17 @@ def test_direct_call_of_a_task_with_options_is_refused():
     with pytest.raises(TypeError, match=r"\.enqueue\("):
         send.with_options(delay=HOUR)("bob")
     assert send() == "hello ann"
+
+
+@pytest.mark.parametrize("option", ["delay", "run_at"])
+def test_schedule_that_would_ignore_a_delay_is_refused(timeball_recording, option):
+    start = HOUR if option == "delay" else timeball_recording.now + HOUR
+    late = send.with_options(**{option: start})
+    for define in (late.put_schedule, late.declare_schedule):
+        with pytest.raises(TypeError, match="would be ignored"):
+            define("greeting", Every(HOUR))
+    hourly = task(greet, name="hourly", schedule=Every(HOUR))
+    assert hourly.put_schedule("greeting", Every(2 * HOUR), "bob").status == "created"
 
 
 def test_direct_call_of_a_batch_task_with_options_is_refused():
