@@ -220,7 +220,7 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
         return NotImplemented
 
     def __hash__(self) -> int:
-        return JobCreated.__hash__(self)  # by id; defining `__eq__` has removed the inherited one
+        return hash(self.id)  # once read, the id stays the same through a commit
 
     def __ne__(self, other: object) -> bool:
         return not self == other  # the struct's own `!=` would compare the fields

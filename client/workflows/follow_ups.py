@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextvars import Context, copy_context
 from operator import attrgetter
 from typing import Any, NamedTuple, cast
@@ -40,6 +41,7 @@ class FollowUps:
     """The follow-ups of one attempt. Each is encoded at once, so errors arise in the handler.
 
     In an event loop, those with `before_enqueue` hooks wait for `finish`, which can await them.
+    Those that are added inside Django's `atomic()` are dropped if it rolls back.
     """
 
     def __init__(self) -> None:
@@ -47,12 +49,22 @@ class FollowUps:
         self._waiting: deque[tuple[Context, list[OutgoingCall], list[str] | None]] = deque()
         self._graph = Graph()
         self._bytes = 0
+        self._in_transactions: list[tuple[Callable[[], bool], Collection[bytes]]] = []
+        """Encoded jobs or steps, after the function that says whether they were rolled back."""
 
     @property
     def encoded(self) -> EncodedFollowUps:
         """All follow-ups. Without `finish`, the hooks of those that wait block this thread."""
         self.finish_blocking()
-        return self._encoded
+        # By identity, because an equal one may have been added outside the transaction.
+        undone = [added for is_rolled_back, added in self._in_transactions if is_rolled_back()]
+        dropped = {id(each) for added in undone for each in added}
+        if not dropped:
+            return self._encoded
+        return EncodedFollowUps(
+            [job for job in self._encoded.jobs if id(job) not in dropped],
+            {name: step for name, step in self._encoded.steps.items() if id(step) not in dropped},
+        )
 
     def finish_blocking(self) -> None:
         """Like `finish`, in this thread."""
@@ -100,6 +112,14 @@ class FollowUps:
         # one.
         self._count_bytes(sum(map(len, encoded)) - movable_bytes(encoded))
         self._encoded.jobs.extend(encoded)
+        self._follow_transactions(encoded)
+
+    def _follow_transactions(self, added: Collection[bytes]) -> None:
+        # A program that has not imported Django has no `atomic()` block, and may not have Django.
+        if "django.db" in sys.modules:
+            from timeball.client.outbox.adapters.django import rollback_checks
+
+            self._in_transactions += [(check, added) for check in rollback_checks()]
 
     def add_steps(self, items: Iterable[Steps | Mapping[str, NewStep]]) -> None:
         """Add steps and their ancestors. Raises like `add_jobs`."""
@@ -123,6 +143,7 @@ class FollowUps:
         size = sum(len(name) + len(step) + 2 for name, step in encoded.items())
         self._count_bytes(size - movable_bytes(encoded.values()))
         self._encoded.steps.update(encoded)
+        self._follow_transactions(encoded.values())
 
     def add_encoded(self, encoded: EncodedFollowUps) -> None:
         """Add what a handler has collected in another process. Raises ValueError."""
@@ -137,6 +158,7 @@ class FollowUps:
         copied = FollowUps()
         copied.add_encoded(self._encoded)
         copied._waiting = self._waiting.copy()
+        copied._in_transactions = self._in_transactions.copy()
         return copied
 
     def fields(self) -> dict[str, Any]:

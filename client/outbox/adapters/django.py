@@ -202,6 +202,20 @@ def after_commit(atomic: Sequence[BaseDatabaseWrapper], action: Callable[[], obj
         callbacks[-1] = (SavepointsSoFar(connection), *callbacks[-1][1:])
 
 
+def rollback_checks() -> list[Callable[[], bool]]:
+    """Return, for each open `atomic()`, a function that says whether this point was rolled back."""
+    # With autocommit off, Django reports no commit.
+    return [_rollback_check(each) for each in open_transactions() if each.commit_on_exit]
+
+
+def _rollback_check(connection: BaseDatabaseWrapper) -> Callable[[], bool]:
+    committed: list[bool] = []
+    after_commit([connection], partial(committed.append, True))
+    callback = connection.run_on_commit[-1][1]
+    # Django reports no rollback, but drops the callback.
+    return lambda: not (committed or any(x[1] is callback for x in connection.run_on_commit))
+
+
 class SavepointsSoFar:
     """Contains the id of every savepoint that a connection has made. Django numbers them."""
 

@@ -87,6 +87,20 @@ def relay(name: str) -> bool:
     return run.wait_for("confirmation", run.checkpoint("enqueue", enqueue))
 
 
+@app.task
+def import_orders() -> None:
+    run = current_execution()
+    run.follow_up(confirm.step("before"))
+    with rolled_back():
+        run.follow_up(confirm.step("lost"))
+    with atomic():
+        with rolled_back():
+            run.follow_up(confirm.step("lost"))
+            run.add_steps(confirm.step("lost"))
+        run.follow_up(confirm.step("kept"))
+        run.add_steps(confirm.step("step"))
+
+
 @api.task
 def review(name):
     return orders.filter(model=name).exists()
@@ -244,6 +258,21 @@ class Committing(Case):
         with SyncVirtualCluster(tasks=app, patience_s=100) as cluster:
             assert relay.enqueue("ann").result() is True
             assert len(list(cluster.client().executions(state="succeeded"))) == 2
+
+    def test_follow_ups_and_added_steps_go_with_a_rollback(self):
+        with RecordingCluster() as cluster:
+            import_orders.enqueue()
+            cluster.clear()
+            cluster.run_due()
+            assert sorted(names(cluster)) == ["before", "kept", "step"]
+
+    def test_handle_that_is_a_key_of_a_dict_is_found_after_the_commit(self):
+        with RecordingCluster(), atomic():
+            job = confirm.enqueue("ann")
+            customers = {job: "ann"}
+            with self.assertRaises(NotFound):
+                hash(confirm.with_options(idempotency_key="bob").enqueue("bob"))
+        assert customers[job] == "ann"
 
     def test_schedule_follows_the_transaction(self):
         with RecordingCluster():
