@@ -21,6 +21,7 @@ from timeball.client.durable.record.differences import Differences, in_words
 from timeball.client.durable.record.origins import function_of
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.continued_runs import with_earlier_ids
 from timeball.client.handlers.durable_methods import UNCHECKED_HASH
 from timeball.client.messages import Checkpoint, digest_of
 from timeball.client.messages.internal_records import EXACT, TRIED
@@ -91,6 +92,10 @@ class Arguments:
             forms = under_all_names(inputs)
         elif call.function_name and not self._is_of_other_repeat(call):
             forms = [inputs, [function_of(earlier, call), *inputs[1:]]]
+        context = self._context
+        forms = (
+            x for form in forms for x in with_earlier_ids(form, context.delivery, context.notes)
+        )
         return any(self._has_same_fields(call, form, earlier) for form in forms)
 
     def _is_of_other_repeat(self, call: DurableCall) -> bool:
