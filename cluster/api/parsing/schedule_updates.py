@@ -1,35 +1,88 @@
-"""Completes the schedule of an update with the time zone and the overlap rule that it leaves out.
+"""Completes the schedule of an update with the time zone and the options that it leaves out.
 
-Their defaults differ by where a schedule comes from, so a caller seldom knows to repeat them. The
-other options belong to the given schedule, in which leaving one out is the way to remove it.
+A decoded schedule does not show whether a default was written, so the body is read a second time.
 """
 
 from __future__ import annotations
 
-from typing import TypeVar, cast
+import codecs
+from collections.abc import Collection
+from typing import Any, TypeVar, cast
 
-from msgspec.structs import replace
+import msgspec
+from msgspec.structs import asdict, replace
 
 from timeball.client import messages
-from timeball.client.messages.schedules import UNSTATED_OVERLAP, UNSTATED_ZONE
-from timeball.cluster.state.schema.definitions import Timetable
+from timeball.client.messages.schedules import DAY_MS, UNSTATED_ZONE, time_zone_of
+from timeball.cluster.api.views.schedules import render_timetable
+from timeball.cluster.http.messages import Request
+from timeball.cluster.state.schema.definitions import Interval, Timetable
+from timeball.cluster.wire.timestamps import render_timestamp
 
 Rule = TypeVar("Rule")
 
 
-def completed(schedule: messages.Schedule, former: Timetable | None) -> messages.Schedule:
+class _Body(msgspec.Struct):
+    schedule: dict[str, msgspec.Raw]
+
+
+def completed(
+    request: Request, schedule: messages.Schedule, former: Timetable | None
+) -> messages.Schedule:
     """Return the schedule that replaces `former`, which is None for a one-time job."""
     if former is None or not isinstance(schedule, messages.Timetable):
         return schedule
-    # Runs that count from the end of the previous one never overlap, and take no rule for it.
-    if schedule.overlap is UNSTATED_OVERLAP and not getattr(schedule, "after_end", False):
-        schedule = replace(schedule, overlap=cast("messages.Overlap", former.overlap))
+    named = _named_fields(request)
+    zoned = _with_zone_of(former, schedule, named)
+    return replace(zoned, **_kept_options(former, zoned, named))
+
+
+def _named_fields(request: Request) -> Collection[str]:
+    if request.body_format == "json":
+        return msgspec.json.decode(request.body.removeprefix(codecs.BOM_UTF8), type=_Body).schedule
+    return msgspec.msgpack.decode(request.body, type=_Body).schedule
+
+
+def _kept_options(
+    former: Timetable, new: messages.Timetable, named: Collection[str]
+) -> dict[str, Any]:
+    old = render_timetable(former)
+    names = [name for name in messages.Recurring.__struct_fields__ if name not in named]
+    if getattr(new, "after_end", False):  # such runs never overlap, and miss no time
+        names = [name for name in names if not name.startswith(("catch_up", "overlap"))]
+    kept = {name: getattr(old, name) for name in names}
+    # With `buffer_all`, `catch_up` defaults to "all", but a stored schedule always states it.
+    if new.overlap == "buffer_all" and old.overlap != "buffer_all" and old.catch_up == "one":
+        kept.pop("catch_up", None)
+    if "exclude" in kept and (zone := time_zone_of(new)):
+        kept["exclude"] = [
+            replace(each, time_zone=zone) if each.time_zone == former.time_zone else each
+            for each in old.exclude
+        ]
+    return kept
+
+
+def _with_zone_of(
+    former: Timetable, new: messages.Timetable, named: Collection[str]
+) -> messages.Timetable:
     if not former.time_zone:
-        return schedule
-    if isinstance(schedule, messages.Union):
-        rules = [_in_zone(rule, former.time_zone) for rule in schedule.schedules]
-        return replace(schedule, schedules=rules)
-    return _in_zone(schedule, former.time_zone)
+        return new
+    if isinstance(new, messages.Union):
+        return replace(new, schedules=[_in_zone(rule, former.time_zone) for rule in new.schedules])
+    old = former.rules[0]
+    if not (isinstance(old, Interval) and isinstance(new, messages.Every) and _fits_calendar(new)):
+        return _in_zone(new, former.time_zone)
+    fields = asdict(new)
+    if "time_zone" not in named:
+        fields["time_zone"] = old.time_zone
+    # The anchor of a calendar interval is its time of day, and its day of the month.
+    if fields.get("time_zone") and new.anchor is None and new.start is None:
+        fields["anchor"] = render_timestamp(old.anchor_ms)
+    return _in_zone(messages.Interval(**fields), former.time_zone)
+
+
+def _fits_calendar(every: messages.Every) -> bool:
+    return every.interval_ms % DAY_MS == 0 and not getattr(every, "after_end", False)
 
 
 def _in_zone(rule: Rule, zone: str) -> Rule:

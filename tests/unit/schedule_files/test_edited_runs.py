@@ -3,6 +3,7 @@
 from datetime import timedelta
 
 import pytest
+from msgspec.structs import replace
 
 from support.commands_on_files import timeball
 from timeball.client import App, Conflict, Cron, Every, Retry, Worker, messages
@@ -94,6 +95,59 @@ def test_update_keeps_the_zone_and_the_overlap_that_it_does_not_state(cluster):
     assert client.job(job_id).schedule == Cron("0 4 * * *", "Asia/Tokyo", overlap="skip")
     client.update_job(job_id, schedule=Cron("0 4 * * *", "UTC", overlap="allow"))
     assert client.job(job_id).schedule == Cron("0 4 * * *")
+
+
+def subscription(client):
+    """Return the id and the stored form of a schedule that has every option."""
+    schedule = Cron(
+        "0 3 * * *",
+        "Asia/Tokyo",
+        start="2040-01-01T00:00:00Z",
+        until="2041-01-01T00:00:00Z",
+        max_runs=12,
+        jitter=HOUR,
+        exclude=[messages.DatesExcluded(["2040-12-24"])],
+        catch_up="all",
+        catch_up_window=HOUR,
+        catch_up_limit=3,
+        overlap="skip",
+        pause_on_failure=True,
+    )
+    job_id = client.put_job("ann", schedule=schedule).job_id
+    return job_id, client.job(job_id).schedule
+
+
+def test_update_keeps_every_option_that_it_does_not_name(cluster):
+    job_id, before = subscription(client := cluster.client())
+    assert client.update_job(job_id, schedule=Cron("0 4 * * *")).reset == {}
+    assert client.job(job_id).schedule == replace(before, expression="0 4 * * *")
+    client.update_job(job_id, schedule=Cron("0 4 * * *", "Europe/Berlin"))
+    assert client.job(job_id).schedule.exclude[0].time_zone == "Europe/Berlin"
+    client.update_job(job_id, schedule=Every(2 * HOUR, after_end=True))
+    after = client.job(job_id).schedule
+    assert (after.until, after.max_runs, after.catch_up) == (before.until, 12, "one")
+
+
+@pytest.mark.parametrize("name", messages.Recurring.__struct_fields__)
+@pytest.mark.parametrize("is_read", [False, True], ids=["written", "read and changed"])
+def test_update_removes_the_option_that_it_gives_its_default(cluster, name, is_read):
+    job_id, before = subscription(client := cluster.client())
+    defaults = {"overlap": "allow", "catch_up": "one"}
+    removal = {name: defaults.get(name, getattr(messages.Recurring(), name))}
+    expected = replace(before, **removal)
+    client.update_job(job_id, schedule=expected if is_read else Cron("0 3 * * *", **removal))
+    assert client.job(job_id).schedule == expected
+
+
+def test_update_of_whole_days_keeps_their_zone_and_time_of_day(cluster):
+    client = cluster.client()
+    daily = Every(24 * HOUR, "2040-01-01T08:00:00Z", time_zone="Europe/Berlin")
+    job_id = client.put_job("x", schedule=daily).job_id
+    before = client.job(job_id).schedule
+    client.update_job(job_id, schedule=Every(48 * HOUR))
+    assert client.job(job_id).schedule == replace(before, interval_ms=2 * before.interval_ms)
+    client.update_job(job_id, schedule=Every(HOUR))
+    assert type(client.job(job_id).schedule) is Every
 
 
 def succeed(client):

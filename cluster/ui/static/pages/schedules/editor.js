@@ -44,6 +44,16 @@ const IN_FIELDS = [
   "pause_on_failure",
 ];
 
+/** An update keeps the options that it leaves out, so those deleted from the JSON are sent. */
+const REMOVED = {
+  start: null,
+  until: null,
+  max_runs: null,
+  exclude: [],
+  catch_up_window_ms: null,
+  catch_up_limit: 1000,
+};
+
 const TYPES = {
   cron: "Cron expression",
   every: "Fixed interval",
@@ -120,6 +130,15 @@ export function buildSchedule(values) {
 }
 
 /**
+ * States that a fixed interval has no zone, or whole days would keep the job's.
+ * @param {Timetable} schedule
+ */
+function withoutCalendar(schedule) {
+  if (formOf(schedule) !== "every") return schedule;
+  return { ...schedule, type: "interval", time_zone: null };
+}
+
+/**
  * @param {Api.JobView} job
  * @param {Timetable} schedule
  */
@@ -131,7 +150,7 @@ export function editDialog(job, schedule) {
     const changed = await send(
       "PATCH",
       path`v1/jobs/${job.job_id}`,
-      { schedule: buildSchedule(values) },
+      { schedule: { ...REMOVED, ...withoutCalendar(buildSchedule(values)) } },
       condition,
     );
     showWarnings(changed);

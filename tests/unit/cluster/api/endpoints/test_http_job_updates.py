@@ -104,7 +104,7 @@ async def test_interval_without_an_anchor_counts_from_its_start(api, start, firs
 
 
 async def test_only_a_new_future_start_moves_an_interval(api) -> None:
-    async def edit(**fields: str) -> tuple[str, str]:
+    async def edit(**fields: str | None) -> tuple[str, str]:
         reply = await patch(api, job, {"schedule": {**DAILY, **fields}})
         return reply.body["status"], reply.body["next_fires"][0][:16]
 
@@ -112,7 +112,8 @@ async def test_only_a_new_future_start_moves_an_interval(api) -> None:
     assert await edit(start="2030-01-01T03:00:00Z") == ("changed", "2030-01-01T03:00")
     api.pass_ms(DAY_MS)
     assert await edit(start="2030-01-01T03:00:00Z") == ("unchanged", "2030-01-01T03:00")
-    assert await edit() == ("changed", "2025-12-02T03:00")
+    assert await edit() == ("unchanged", "2030-01-01T03:00")
+    assert await edit(start=None) == ("changed", "2025-12-02T03:00")
     assert await edit(start=PAST) == ("changed", "2025-12-02T03:00")
 
 
