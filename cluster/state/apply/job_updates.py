@@ -17,7 +17,11 @@ from timeball.cluster.state.apply import budget, run_definitions
 from timeball.cluster.state.apply.deletions import is_cancelled_by_delete
 from timeball.cluster.state.apply.durable import deadlocks
 from timeball.cluster.state.apply.durable.tables import begin_turn, start_deadline
-from timeball.cluster.state.apply.executions import skip_as_expired, touch_shared_line
+from timeball.cluster.state.apply.executions import (
+    skip_as_expired,
+    skip_occurrence,
+    touch_shared_line,
+)
 from timeball.cluster.state.apply.jobs import create, shared_policy
 from timeball.cluster.state.apply.overlap import skip_expired_of
 from timeball.cluster.state.apply.timetables import (
@@ -36,8 +40,11 @@ from timeball.cluster.state.model.records import (
     ExecutionState,
     Job,
     JobState,
+    Origin,
+    OutcomeKind,
     Recurrence,
     Runs,
+    origin_of,
 )
 from timeball.cluster.state.model.schedule_migration import immediate_ms_of
 from timeball.cluster.state.model.schedule_records import (
@@ -67,6 +74,8 @@ from timeball.cluster.state.store import Store
 from timeball.wheel import PRIORITIES
 
 _SCHEDULED: Final = ExecutionState.SCHEDULED
+EDITED: Final = "edited"
+"""Why the run of a scheduled workflow was skipped."""
 
 
 def update_job(store: Store, operation: UpdateJob) -> Changed:
@@ -350,6 +359,7 @@ def _change_recurring(
         run_definitions.before_new_times(store, job, recurrence, timetable)
     if redefined:
         run_definitions.before_edit(store, job, recurrence, definition.payload)
+    has_new_steps = options.workflow != job.options.workflow
     _define(store, job, definition, options)
     store.unplan(job)
     if replanned:
@@ -358,6 +368,8 @@ def _change_recurring(
     recurrence.parked = ""
     store.plan(job)
     store.touched.append(job)
+    if has_new_steps and store.level >= feature_levels.DUE_DEFINITIONS:
+        _skip_runs_of_former_times(store, recurrence)
     if options is not NO_OPTIONS:
         skip_expired_of(store, recurrence)
     # Includes executions waiting for a retry: a new overlap rule may block or unblock them.
@@ -367,6 +379,14 @@ def _change_recurring(
     if replanned and shares_line(recurrence, store.level):
         touch_shared_line(store, recurrence.rounds)
     return ChangeStatus.CHANGED
+
+
+def _skip_runs_of_former_times(store: Store, recurrence: Recurrence) -> None:
+    """They must not get steps that are meant for other times, and a `Definition` keeps none."""
+    for run in list(recurrence.live.values()):
+        is_of_former_time = not run.token and run.nominal_ms in recurrence.begun
+        if is_of_former_time and origin_of(run) is Origin.TIMETABLE:
+            skip_occurrence(store, run, OutcomeKind.SKIPPED, EDITED)
 
 
 def _replan(store: Store, job: Job, recurrence: Recurrence, timetable: Timetable) -> None:

@@ -357,3 +357,29 @@ async def test_dead_letter_groups_show_nothing_of_a_step_in_another_queue():
         "GET", f"/v1/executions/{(await etl.runs())[0]['started_by']}"
     )
     assert "secret" not in str(occurrence), "the archive's groups and statistics count this record"
+
+
+JUNE = {"type": "cron", "expression": "0 0 1 6 *", "overlap": "buffer_one"}
+OTHER_STEPS = {"june": {"queue": "q"}}
+
+
+@pytest.mark.parametrize(
+    ("edits", "steps"),
+    [
+        ([{"schedule": JUNE, "steps": OTHER_STEPS}], []),
+        ([{"schedule": JUNE}, {"steps": OTHER_STEPS}], []),
+        ([{"schedule": JUNE}], ["a", "b"]),
+        ([{"steps": OTHER_STEPS}], ["june"]),
+    ],
+    ids=["both", "one after the other", "only the times", "only the steps"],
+)
+@virtual
+async def test_waiting_run_gets_no_steps_that_are_meant_for_other_times(edits, steps):
+    etl = await Etl.start(overlap="buffer_one")
+    await asyncio.sleep(2 * MINUTE_S)
+    assert await etl.past() == ["running", "scheduled"]
+    for edit in edits:
+        etl.body |= edit
+        await etl.nodes.admin("PUT", "/v1/jobs/by-name/etl", etl.body)
+    assert [name for name, _ in await etl.work()] == ["a", "b", *steps]
+    assert await etl.past() == ["succeeded", "succeeded" if steps else "skipped"]

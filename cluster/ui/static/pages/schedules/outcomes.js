@@ -16,6 +16,7 @@ const REASONS = {
   buffer_full: "Its buffer of waiting runs was full.",
   requested: "Skipped on request.",
   moved: "The schedule has moved to another queue.",
+  edited: "The schedule got other times and other steps while this run waited.",
   undeclared: "The schedule had left the code.",
   paused: "The schedule was paused.",
   expired: "It expired before a worker could start it.",
