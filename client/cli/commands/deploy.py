@@ -55,7 +55,7 @@ def apply(cli: CliContext, /, modules: tuple[str, ...], **options: Any) -> None:
 
     This puts the app's version in charge, even if it is an earlier one. Operators' pauses and
     limits stay. So does an edit or a cancellation of a schedule whose code has not changed.
-    Changing a limit needs the role `admin`.
+    Changing a limit needs the role `work`.
     """
     with exit_on_error(WorkerStartError):
         application = discover(
