@@ -103,19 +103,21 @@ class Upload:
                     self.warnings.append(f"{declared.locate(field)}: {detail}")
             done += len(batch)
             progress("checked", done, len(self._declarations))
-        if problems:
-            raise InvalidFile(problems)
+        misspelled = []
         with suppress(TimeballError):  # such as for a key that may not read
-            await self._warn_of_misspelled_tasks()
+            misspelled = await self._misspelled_tasks()
+        if problems:
+            raise InvalidFile([*problems, *misspelled])
+        self.warnings += misspelled
         # This lists the removals, and shows before any write whether the cluster refuses the prune.
         async for _ in self._prune(dry_run=True):
             pass
 
-    async def _warn_of_misspelled_tasks(self) -> None:
+    async def _misspelled_tasks(self) -> list[str]:
         """A task that resembles no declared one is not suspicious: its worker may come later."""
         calls = [each for each in self._declarations if is_call(each.job.payload)]
         if not calls:
-            return
+            return []
         names = [view.name async for view in self._client.tasks(page_size=_BATCH_JOBS)]
 
         @functools.cache
@@ -125,11 +127,13 @@ class Upload:
             full = [name for name in names if name.endswith(f".{task}")]
             return f" (did you mean {full[0]!r}?)" if full else suggestion(task, names)
 
+        found = []
         for declared in calls:
             task = declared.job.payload["task"]
             if meant := hint(task):
                 problem = f"no worker has declared task {task!r}{meant}"
-                self.warnings.append(f"{declared.locate('')}: {problem}")
+                found.append(f"{declared.locate('')}: {problem}")
+        return found
 
     async def apply(self, progress: Progress) -> None:
         """Make the changes that `check` found, unless one of the jobs has changed since."""

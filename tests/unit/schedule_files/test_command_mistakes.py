@@ -58,15 +58,15 @@ def test_schedule_file_names_the_likely_task_or_queue(cluster, schedule):
     with cluster.working(lambda client: Worker(client, tasks=app)):
         cluster.advance(seconds=1)
 
-    def warnings(task, queue="mail"):
+    def warnings(task, queue="mail", code=0):
         text = f'owner = "o"\n[schedules.a]\nevery = "1h"\ntask = "{task}"\nqueue = "{queue}"'
-        return schedule("apply s.toml --dry-run", text).stderr
+        return schedule("apply s.toml --dry-run", text, code=code).stderr
 
-    assert "did you mean 'shop.report'?" in warnings("shop.reprot")
-    assert "did you mean 'shop.report'?" in warnings("report")
+    assert "did you mean 'shop.report'?" in warnings("shop.reprot", code=1)
+    assert "did you mean 'shop.report'?" in warnings("report", code=1)
     assert "is only in queue 'mail'" in warnings("shop.report", "default")
     assert warnings("shop.report") == ""
-    assert "apply again" in warnings("billing.new_task")
+    assert "apply again" in warnings("billing.new_task", "billing")
 
 
 def test_replay_of_no_dead_letters_asks_nothing_and_names_the_likely_task(cluster):

@@ -86,3 +86,18 @@ def test_task_options_that_cannot_be_known_are_reported(deploy, schedule):
     deploy()
     without_args = HEAD + 'task = "report"\ntask_options = true'
     assert "limit 'db'" in schedule(APPLY, without_args, code=1).stderr
+
+
+@pytest.mark.parametrize("keys", ["", QUEUE])
+def test_new_task_is_refused_until_it_is_declared_like_the_others(deploy, schedule, jobs, keys):
+    deploy()
+    file = HEAD + 'task = "invoice"\n' + keys
+    assert "deploy apply MODULE` first" in schedule(APPLY, file, code=1).stderr
+    assert jobs() == {}
+    assert schedule(APPLY, file + "task_options = false").stderr == ""
+
+
+def test_task_of_a_queue_whose_workers_declare_none_is_accepted(deploy, schedule, jobs):
+    deploy()
+    schedule(APPLY, HEAD + 'task = "resize"\nqueue = "images"')
+    assert jobs()["nightly"].queue == "images"
