@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import cached_property
 from types import SimpleNamespace
 from typing import Any
 
@@ -29,7 +30,7 @@ _STATE: ContextVar[object] = ContextVar("timeball_agent_state", default=None)
 
 _Change = dict[str, Any]
 """The `path` of a part, with its new `value`, with the `items` that follow the first `kept`, or
-with neither if it is gone."""
+with neither if it is gone. `only_added` says that a collection has lost no item."""
 
 
 def shared(state: object) -> ContextValue[object]:
@@ -83,7 +84,9 @@ class Watch:
         _, before = self._before.pop(id(owner))
         after = _parts(owner)
         changed = [
-            key for key in before | after if before.get(key, _GONE) is not after.get(key, _GONE)
+            key
+            for key in before | after
+            if before.get(key, _GONE) is not after.get(key, _GONE) and not _is_reloaded(owner, key)
         ]
         if changed and not is_data:
             current_execution().warn(
@@ -91,19 +94,29 @@ class Watch:
                 "that a replay skips. Only a tool's changes of dataclasses and containers are kept"
             )
         elif changed and isinstance(owner, _COLLECTIONS):
-            kept = 0 if isinstance(owner, set) else min(changed)
-            yield {"path": dump_value(path), "kept": kept, "items": _dump(list(owner)[kept:])}
+            yield {"path": dump_value(path), **_new_items(owner, before, min(changed))}
             return
         else:
             for key in changed:
                 if key not in after:
                     yield {"path": dump_value([*path, key])}
-                # A tool may open a connection when it first needs one, and can do so again.
-                elif not (hasattr(after[key], "close") or hasattr(after[key], "aclose")):
+                elif not _is_lazy_client(owner, key, after[key]):
                     yield {"path": dump_value([*path, key]), "value": _dump(after[key])}
         for key, part in after.items():
             if part is before.get(key, _GONE):
                 yield from self._changes(part, [*path, key], is_data and _is_data(part))
+
+
+def _new_items(owner: Any, before: dict[Any, Any], first_changed: int) -> _Change:
+    if isinstance(owner, set):
+        only_added = owner.issuperset(before.values())
+        kept = 0
+        items = owner.difference(before.values()) if only_added else owner
+    else:
+        kept = first_changed
+        only_added = kept == len(before)
+        items = list(owner)[kept:]
+    return {"kept": kept, "items": _dump(list(items)), "only_added": only_added}
 
 
 def _make(state: Any, change: _Change) -> None:
@@ -116,7 +129,9 @@ def _make(state: Any, change: _Change) -> None:
     if "items" in change:
         items = [*list(owner)[: change["kept"]], *load_value(change["items"])]
         # A collection that outlives the run still has what was appended, and perhaps more.
-        if list(owner)[: len(items)] != items or not change["items"]:
+        if change["only_added"] and isinstance(owner, set):
+            owner.update(items)
+        elif not (change["only_added"] and list(owner)[: len(items)] == items):
             owner.clear()
             (owner.update if isinstance(owner, set) else owner.extend)(items)
     elif "value" not in change:
@@ -138,6 +153,24 @@ def _parts(value: Any) -> dict[Any, Any]:
     slots = (name for each in type(value).__mro__ for name in vars(each).get("__slots__", ()))
     fields = {name: getattr(value, name, None) for name in slots} | getattr(value, "__dict__", {})
     return {name: each for name, each in fields.items() if not name.startswith("_")}
+
+
+def _is_reloaded(owner: object, key: Any) -> bool:
+    """Whether it is an unedited field of a row, which SQLAlchemy empties and loads as it needs."""
+    # Another thread may be in the middle of importing the module.
+    inspect = getattr(sys.modules.get("sqlalchemy"), "inspect", None)
+    row: Any = inspect(owner, raiseerr=False) if inspect else None
+    if not getattr(row, "has_identity", False) or key not in row.attrs:
+        return False
+    return not row.attrs[key].history.has_changes()
+
+
+def _is_lazy_client(owner: object, key: Any, value: object) -> bool:
+    """A tool may create a client when it first needs one, and can do so again."""
+    if hasattr(value, "close") or hasattr(value, "aclose"):
+        return True
+    is_cached = isinstance(getattr(type(owner), str(key), None), cached_property)
+    return is_cached and not is_exact(_dump(value))
 
 
 def _is_data(value: object) -> bool:

@@ -4,9 +4,11 @@ import io
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import cached_property
 
 import agents
 import pytest
+import sqlalchemy
 from langchain.chat_models import init_chat_model
 from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, ToolMessage
 from langchain_core.runnables import ConfigurableField
@@ -14,6 +16,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from pydantic_ai import Agent, ModelRetry, TextOutput
 from pydantic_ai.messages import ModelMessage
 from pydantic_ai.models.test import TestModel
+from sqlalchemy import orm
 
 from support.agents import langgraph_shop, openai_agents_shop, pydantic_ai_shop
 from support.agents.flights import Flight
@@ -112,6 +115,84 @@ def test_a_replay_restores_the_data_in_deps_and_stores_no_client(jobs, model, fr
     assert seen == [(Flight(number=7), ["1A"], {"new": 1})] * 2
     assert log == ["reserved", "by another job"]
     assert "secret" not in str(list(current_sync_client().checkpoints(jobs.job.id)))
+
+
+def test_a_replay_restores_the_removal_of_items_from_deps(jobs, model):
+    async def book():
+        async def reserve() -> None:
+            """Reserve."""
+            state["free"].discard(3)
+            state["taken"].add(3)
+            state["cart"].remove(Flight(number=7))
+
+        state = {"free": {1, 2, 3}, "taken": {4}, "cart": [Flight(number=7), Flight(number=7)]}
+        await pydantic_ai(model.url, tools=[reserve])(state=state)
+        return state
+
+    model.script += [Say(calls=[Call("reserve")]), Say()]
+    assert jobs.start(replayed(book, seen := [])) == "suspended"
+    jobs.finish()
+    assert seen == [{"free": {1, 2}, "taken": {3, 4}, "cart": [Flight(number=7)]}] * 2
+
+
+@dataclass
+class Services:
+    @cached_property
+    def airline(self):
+        return Airline()
+
+    @cached_property
+    def seats(self):
+        return []
+
+
+def test_a_client_that_deps_create_on_first_use_is_no_change(jobs, model):
+    async def book():
+        async def reserve() -> str:
+            """Reserve."""
+            services.seats.append("1A")
+            return services.airline.token
+
+        services = Services()
+        await pydantic_ai(model.url, tools=[reserve])(state=services)
+        return services.seats
+
+    model.script += [Say(calls=[Call("reserve")]), Say()]
+    assert jobs.start(replayed(book, seen := [])) == "suspended"
+    jobs.cluster.run_until_idle()
+    assert (jobs.job.state(), seen) == ("succeeded", [["1A"]] * 2)
+
+
+class Table(orm.MappedAsDataclass, orm.DeclarativeBase):
+    pass
+
+
+class Passenger(Table):
+    __tablename__ = "passengers"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    name: orm.Mapped[str]
+
+
+def test_a_row_in_deps_keeps_its_fields_when_a_tool_commits(jobs, model, tmp_path):
+    engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/db", poolclass=sqlalchemy.NullPool)
+    Table.metadata.create_all(engine)
+    with orm.Session(engine) as session, session.begin():
+        session.add(Passenger(1, "Ann"))
+
+    async def book():
+        async def reserve() -> None:
+            """Reserve."""
+            session.commit()  # which empties each row until its next use
+
+        with orm.Session(engine) as session:
+            state = {"passenger": session.get(Passenger, 1)}
+            await pydantic_ai(model.url, tools=[reserve])(state=state)
+            return state["passenger"].name
+
+    model.script += [Say(calls=[Call("reserve")]), Say()]
+    assert jobs.start(replayed(book, seen := [])) == "suspended"
+    jobs.cluster.run_until_idle()
+    assert (jobs.job.state(), seen) == ("succeeded", ["Ann", "Ann"])
 
 
 def test_a_replay_that_cannot_restore_deps_fails_the_job(jobs, model):
