@@ -111,12 +111,12 @@ def _new_items(owner: Any, before: dict[Any, Any], first_changed: int) -> _Chang
     if isinstance(owner, set):
         only_added = owner.issuperset(before.values())
         kept = 0
-        items = owner.difference(before.values()) if only_added else owner
+        items = list(owner.difference(before.values()) if only_added else owner)
     else:
         kept = first_changed
         only_added = kept == len(before)
         items = list(owner)[kept:]
-    return {"kept": kept, "items": _dump(list(items)), "only_added": only_added}
+    return {"kept": kept, "items": _dump(items), "only_added": only_added}
 
 
 def _make(state: Any, change: _Change) -> None:
