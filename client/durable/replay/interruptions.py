@@ -219,6 +219,12 @@ class Interruptions:
             names = [call.name for call in calls]
             self._table.add_value_fact(CANCELLED + digest_of(names[0]), names, drop=dropped)
 
+    @property
+    def has_cancelled_receive(self) -> bool:
+        """Whether a cancelled receive is still stored, where it can take a message."""
+        stored = map(self._table.stored.get, list(self.cancelled))
+        return any(x and x.kind == "receive" and not is_internal(x.message) for x in stored)
+
     def queue_withdrawals(self) -> None:
         """Before a restart: give back the messages of the receives that have not returned."""
         self.queue_facts(None, has_open_errors=False)

@@ -491,7 +491,7 @@ class ExecutionTable:
         dropped = [self.checkpoints[name] for name in names if name in self.checkpoints]
         if any(one.message_id or _is_indexed_once(one) for one in dropped):
             returned = [
-                Message(one.message, one.message_id, one.value, one.finished_ms)
+                _returned(one)
                 for one in self.checkpoints.values()
                 if one.message_id and one.name in names
             ]
@@ -546,6 +546,18 @@ def _stored_checkpoint(checkpoint: Checkpoint) -> tuple[object, ...]:
     while end > _LEVEL_7_CHECKPOINT_FIELDS and not fields[end - 1]:
         end -= 1
     return fields[:end]
+
+
+def _returned(receive: Checkpoint) -> Message:
+    """Return the message that a receive has taken."""
+    return Message(
+        name=receive.message,
+        id=receive.message_id,
+        value=receive.value,
+        # With a later time, `leave_unread` would take a message that was passed on for a new one.
+        sent_ms=min(receive.sent_by_key_ms or receive.finished_ms, receive.finished_ms),
+        by_key=receive.sent_by_key_ms > 0,
+    )
 
 
 def _is_indexed_once(checkpoint: Checkpoint) -> bool:

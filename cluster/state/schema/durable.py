@@ -148,6 +148,8 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a call has in place of `child`, if the job is not its own."""
     origin: str = ""  # feature level 23
     """Where the call was made, such as its function and branch. Only workers interpret it."""
+    sent_by_key_ms: int = 0  # feature level 23
+    """When the message of a receive was sent, if it is `by_key`. It is so again once dropped."""
 
     @property
     def end_ms(self) -> int:

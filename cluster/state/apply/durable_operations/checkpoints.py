@@ -310,7 +310,13 @@ def _new_checkpoint(item: CheckpointWrite, now_ms: int, level: int) -> Checkpoin
 
 def _received(receive: Checkpoint, message: Message) -> Checkpoint:
     status = CheckpointStatus.DONE
-    return replace(receive, status=status, value=message.value, message_id=message.id)
+    return replace(
+        receive,
+        status=status,
+        value=message.value,
+        message_id=message.id,
+        sent_by_key_ms=message.sent_ms if message.by_key else 0,
+    )
 
 
 def send_message(store: Store, operation: SendMessage, *, by_key: bool = False) -> Written:

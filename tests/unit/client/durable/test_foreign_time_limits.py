@@ -204,7 +204,8 @@ async def test_a_limit_holds_if_a_skipped_request_changes_its_first_call(limit, 
             await execution.client.resume_queue("default")
         assert await execution.result() == [True]
         assert execution.elapsed < 70 * SECOND
-        assert not (await execution.view()).warnings
+        unread = ("the task ended without receiving the message 'answer'",)
+        assert (await execution.view()).warnings == (unread if is_answered_late else ())
 
 
 @pytest.mark.parametrize("limit", LIMITS)

@@ -2,8 +2,8 @@
 
 import asyncio
 import random
-from contextlib import asynccontextmanager
-from datetime import timedelta
+from contextlib import asynccontextmanager, suppress
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -62,6 +62,56 @@ async def test_each_item_of_each_key_is_saved_once_and_in_order(closes):
     for customer in customers:
         assert [item for items in saved[customer] for item in items] == list(range(8))
     assert sum(map(len, saved.values())) > 2 * len(customers)
+
+
+async def item_or_checkout(run):
+    return (await run.first(run.receive("checkout"), run.receive("add", int)))[1]
+
+
+async def item_in_time(run):
+    with suppress(TimeoutError):
+        async with run.timeout("idle", timedelta(seconds=5)):
+            return await run.receive("add", int)
+
+
+@pytest.mark.parametrize("is_step", [True, False])
+@pytest.mark.parametrize("next_item", [item_or_checkout, item_in_time])
+async def test_a_message_that_a_withdrawn_receive_has_taken_is_passed_on(next_item, is_step):
+    @task(queue="baskets")
+    async def basket() -> None:
+        run = current_execution()
+        items = []
+        while item := await next_item(run):
+            items.append(item)
+        await (run.checkpoint("save", save, "ann", items) if is_step else save("ann", items))
+
+    async with shop() as cluster:
+        async with Worker(cluster.client(), tasks=[basket]):
+            await basket.asend_or_start("ann", "add", 1)
+            await asyncio.sleep(1)
+        if next_item is item_or_checkout:
+            await basket.asend_or_start("ann", "checkout")
+        await asyncio.sleep(10)  # no worker is free when the wait ends
+        await basket.asend_or_start("ann", "add", 2)
+        async with Worker(cluster.client(), tasks=[basket]):
+            await cluster.advance(minutes=1)
+            if next_item is item_or_checkout:
+                await basket.asend_or_start("ann", "checkout")
+            await cluster.advance(minutes=1)
+    assert saved == {"ann": [[1], [2]]}
+
+
+async def test_a_message_that_is_always_withdrawn_starts_no_endless_chain():
+    @task
+    async def closed() -> None:
+        run = current_execution()
+        await run.sleep("pause", timedelta(seconds=5))
+        await run.first(run.receive("add"), run.sleep("closing", datetime(2020, 1, 1, tzinfo=UTC)))
+
+    async with shop() as cluster, Worker(cluster.client(), tasks=[closed]):
+        await closed.asend_or_start("key", "add")
+        await cluster.advance(minutes=1)
+        assert len([job async for job in cluster.client().jobs(task="closed")]) == 1
 
 
 async def test_a_repeat_of_a_passed_message_is_recognised():
