@@ -447,6 +447,33 @@ async def test_a_new_call_may_hold_the_semaphore_that_a_stored_call_needs(is_ren
     assert bool(view.parked) if is_renamed else view.state == "succeeded"
 
 
+@pytest.mark.parametrize("is_removed", [False, True])
+async def test_a_retried_step_waits_for_a_branch_that_is_slow_outside_its_steps(is_removed):
+    world = SimpleNamespace(effects=[], runs=0)
+
+    async def upload():
+        await asyncio.sleep(200)
+        if world.runs == 1:
+            raise ConnectionError
+        world.effects.append("upload")
+
+    async def body(run):
+        async def slow():
+            await asyncio.sleep(150)
+            if is_removed and world.runs > 1:
+                await asyncio.sleep(10**6)
+            await run.checkpoint("mail", world.effects.append, "mail")
+
+        world.runs += 1
+        await asyncio.gather(slow(), run.checkpoint("upload", upload))
+
+    async with started(body, check_replays=False) as execution:
+        await asyncio.sleep(1_300)
+        view = await execution.view()
+    assert world.effects == (["mail"] if is_removed else ["mail", "upload"])
+    assert bool(view.parked) if is_removed else view.state == "succeeded"
+
+
 @pytest.mark.parametrize("is_renamed", [False, True])
 def test_a_poll_may_take_another_path_but_not_rename_a_step(shop, is_renamed):
     async def order():
