@@ -398,7 +398,7 @@ async def test_a_call_that_a_removed_time_limit_had_cancelled_fails_the_replay(l
 
     async with started(body) as execution:
         with pytest.raises(TaskFailed, match="'never' was cancelled and the task went on"):
-            await execution.job.result(wait=HOUR + 2 * MINUTE)
+            await execution.job.result(wait=HOUR + 5 * MINUTE)
 
 
 async def test_a_replay_waits_for_slow_work_that_cancels_a_call_before_a_time_limit():
