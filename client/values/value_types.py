@@ -95,7 +95,7 @@ class ValueType:
     @functools.cached_property
     def unknown_fields(self) -> UnknownFields:
         """Finds the fields of a stored value that this type would drop."""
-        from timeball.client.values.schemas.of_types import TypeSchemas  # which imports this module
+        from timeball.client.values.schemas.of_types import TypeSchemas  # few programs need it
 
         definitions: dict[str, Any] = {}
         has_records = any(
@@ -123,6 +123,10 @@ class ValueType:
     def is_dumped(self, part: Any) -> bool:
         """Return whether Pydantic encodes this part of the annotation."""
         return any(part == each for each, _ in self._dumpers)
+
+    def encode_part(self, part: Any, value: Any) -> Any:
+        """Return a value of this part of the annotation as it travels."""
+        return value_type(part).encode(value, "default")
 
     def encode(self, value: Any, field: str, max_bytes: float = MAX_STORED_BYTES) -> Any:
         """Return a value as it travels. Raises `Altered`, or `TooLarge` for `field`."""

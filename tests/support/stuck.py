@@ -1,7 +1,7 @@
 """Puts a node into each stuck state. A scenario has the name of its cause, and returns its job."""
 
 import asyncio
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from datetime import timedelta
 
 import msgspec
@@ -15,6 +15,7 @@ from timeball.client import (
     Notification,
     NotificationCondition,
     NotificationJob,
+    Overloaded,
     Success,
     Worker,
     current_execution,
@@ -233,7 +234,8 @@ async def limit_full(site):
     await site.client.set_limit("api", rate_limit=RateLimit(executions=1, per=DAY))
     for first in range(0, 1_000, 10):
         uses = [LimitUse("api", str(user)) for user in range(first, first + 10)]
-        await site.client.create_many([NewJob(QUEUE, limits=[use]) for use in uses])
+        with suppress(Overloaded):  # as the memory fills
+            await site.client.create_many([NewJob(QUEUE, limits=[use]) for use in uses])
         await site.cluster.advance(SECOND)
         if not await _complete_all(site):
             return await use_limit(site)

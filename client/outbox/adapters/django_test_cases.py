@@ -19,14 +19,13 @@ from timeball.client.transport import guards
 @functools.cache
 def treat_atomic_as_commit() -> None:
     """Install the wrapper, once. It does nothing outside a `TestCase`."""
-    atomic: Any = transaction.Atomic
-    leave = atomic.__exit__
+    leave = transaction.Atomic.__exit__
 
     def leave_and_send(block: Any, *error: Any) -> None:
         leave(block, *error)
         _send(transaction.get_connection(block.using))
 
-    atomic.__exit__ = leave_and_send
+    transaction.Atomic.__exit__ = leave_and_send
 
 
 def _send(connection: Any) -> None:

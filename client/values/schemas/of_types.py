@@ -11,7 +11,17 @@ from decimal import Decimal
 from enum import Enum
 from pathlib import PurePath, PureWindowsPath
 from types import NoneType
-from typing import Annotated, Any, Final, NamedTuple, NotRequired, Required, get_args, get_origin
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    NamedTuple,
+    NotRequired,
+    Protocol,
+    Required,
+    get_args,
+    get_origin,
+)
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -37,7 +47,6 @@ from timeball.client.values.schemas.keyword import (
     enum_schema,
     with_facts,
 )
-from timeball.client.values.value_types import ValueType, value_type
 
 # JSON Schema's formats differ from Python's parsers in both directions. So the schema names the
 # parser, and the node runs it for a call by name.
@@ -57,10 +66,22 @@ _HASHABLE = {"type": ["string", "number", "boolean", "null"]}
 _ARRAY = with_facts({"type": ["array", "object"]}, type="ndarray")
 
 
+class Annotation(Protocol):
+    """What a schema needs of a `ValueType`."""
+
+    loaded: list[Any]
+
+    def is_dumped(self, part: Any) -> bool:
+        """Return whether Pydantic encodes this part of the annotation."""
+
+    def encode_part(self, part: Any, value: Any) -> Any:
+        """Return a value of this part of the annotation as it travels."""
+
+
 class TypeSchemas:
     """Describes one annotation. The names of its `definitions` begin with `prefix`."""
 
-    def __init__(self, kind: ValueType, prefix: str, definitions: dict[str, Schema]) -> None:
+    def __init__(self, kind: Annotation, prefix: str, definitions: dict[str, Schema]) -> None:
         self._kind = kind
         self._prefix = prefix
         self._definitions = definitions
@@ -172,7 +193,7 @@ class TypeSchemas:
         fields = list(_fields(cls, types))
         for field in fields:
             kind = types[field.attribute]
-            properties[field.name] = self.describe(kind) | _default(field, kind)
+            properties[field.name] = self.describe(kind) | _default(field, kind, self._kind)
             if field.default is NODEFAULT and field.factory is NODEFAULT:
                 required.append(field.name)
         if issubclass(cls, tuple) or (config and config.array_like):
@@ -226,7 +247,7 @@ def _fields(cls: Any, types: dict[str, Any]) -> Iterator[_Field]:
             yield _Field(each.name, each.name, each.default if has_default else NODEFAULT, factory)
 
 
-def _default(field: _Field, kind: Any) -> Schema:
+def _default(field: _Field, kind: Any, whole: Annotation) -> Schema:
     if dataclasses.is_dataclass(field.factory) or pydantic_models.is_model_class(field.factory):
         return {"default": {}}  # the node adds the defaults of its fields
     # A node derives keys and the debounce from defaults. Any other factory may vary, or have
@@ -234,7 +255,7 @@ def _default(field: _Field, kind: Any) -> Schema:
     default = field.factory() if field.factory in EMPTY_FACTORIES else field.default
     with suppress(ValueError, TypeError):  # it cannot travel
         if default is not NODEFAULT and default is not msgspec.UNSET:
-            return {"default": value_type(kind).encode(default, field.name)}
+            return {"default": whole.encode_part(kind, default)}
     return {}
 
 

@@ -104,7 +104,8 @@ def test_a_table_that_is_keyed_by_an_enumeration_has_all_its_values():
         (messages.ApiKeyRole, api_keys.ROLES),
         (messages.BackoffName, definitions.BACKOFFS),
         (messages.BulkFilterState, set().union(*bulk_api._STATES.values())),
-        (messages.BulkKind, set(bulk.KINDS) - {bulk.FORCE_CANCEL}),  # `cancel` with `force`
+        # The first is `cancel` with `force`, and the second is the leader's own.
+        (messages.BulkKind, {*bulk.KINDS, *bulk.OF_PARKED} - {bulk.FORCE_CANCEL, bulk.WAKE_PARKED}),
         (messages.BulkKind, bulk_api._STATES),
         (messages.BulkState, bulk.STATES),
         (messages.CatchUp, definitions.CATCH_UP_RULES),
@@ -132,5 +133,5 @@ def test_the_server_has_the_same_values_as_the_api(declared, copy):
 
 def test_every_reason_to_leave_an_execution_alone_is_explained():
     reasons = {value for name, value in vars(obstacles).items() if name.isupper()}
-    reasons = {one for one in reasons if isinstance(one, str)} - set(bulk.KINDS)
+    reasons = {one for one in reasons if isinstance(one, str)} - {*bulk.KINDS, *bulk.OF_PARKED}
     assert reasons == bulk_api._EXPLANATIONS.keys()

@@ -269,10 +269,11 @@ async def test_result_of_one_key_is_not_given_to_another():
     nodes = await AuthNodes().start()
     worker = await nodes.create_key("worker", "work")
     tenant = await nodes.create_key("tenant", "work", queues=["mine"])
-    assert await statuses(nodes, "/v1/queues", LIMITS, worker) == ["refused"]
-    assert await statuses(nodes, "/v1/queues", LIMITS) == ["created"]
-    assert await statuses(nodes, "/v1/queues", LIMITS) == ["unchanged"]
-    assert (await nodes.ask(tenant, "POST", "/v1/queues", LIMITS)).status == 403
+    kept = {"queues": [{"queue": "q", "app": "shop", "limits": {"archive_keep_ms": 86_400_000}}]}
+    assert await statuses(nodes, "/v1/queues", kept, worker) == ["refused"]
+    assert await statuses(nodes, "/v1/queues", kept) == ["created"]
+    assert await statuses(nodes, "/v1/queues", kept) == ["unchanged"]
+    assert (await nodes.ask(tenant, "POST", "/v1/queues", kept)).status == 403
 
 
 @virtual

@@ -33,13 +33,15 @@ from timeball.cluster.state.schema.declarations import Declaration, app_of_modul
 
 _HASH = re.compile(r"-[0-9a-f]{16}\Z")
 
+Fate = Literal["moves", "waits", "stays"]
+
 
 class Former(NamedTuple):
     """A schedule in its task's former queue, and what becomes of it."""
 
     known: Declaration
     job: Job
-    fate: Literal["moves", "waits", "stays"]
+    fate: Fate
 
 
 class Moves:
@@ -90,9 +92,7 @@ class Moves:
             return Former(known, job, "stays")
         return Former(known, job, self._fate(declared, known, job))
 
-    def _fate(
-        self, declared: messages.DeclaredJob, known: Declaration, job: Job
-    ) -> Literal["moves", "waits", "stays"]:
+    def _fate(self, declared: messages.DeclaredJob, known: Declaration, job: Job) -> Fate:
         services = self._call.services
         queue = declared.job.queue
         if not self.is_served(known, job):

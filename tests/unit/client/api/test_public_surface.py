@@ -201,7 +201,7 @@ CLIENT = {
     "clear_limit": lambda w: given(w.limit(), key="ann"),
     "delete_limit limit limit_keys pause_limit resume_limit": lambda w: given(w.limit()),
     "set_limit": lambda w: given(w.name(), max_concurrency=1),
-    "hold_limit": lambda w: given(w.limit(), until=1_000),
+    "hold_limit": lambda w: given(w.limit(), until=MINUTE),
     "claim": lambda w: given(queue=w.due_queue(), worker="holder"),
     "withdraw_claims release_outbox_rows": lambda w: given(["k" * 32]),
     "heartbeat release start": lambda w: given([m.Hold(*w.hold())]),
@@ -274,7 +274,7 @@ def variants(method):
 
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
 @pytest.mark.parametrize("surface", SURFACES)
-def test_every_public_method_runs(surface, is_async, tmp_path):
+def test_every_public_method_runs(surface, is_async, tmp_path, with_store):
     table, make = SURFACES[surface]
     calls = {name: call for names, call in table.items() for name in names.split()}
     failures = []

@@ -134,7 +134,7 @@ async def test_a_durable_task_leaves_the_hook_while_it_is_suspended(app, events,
 
 
 async def test_a_shutdown_closes_the_hook(app, events):
-    @app.task
+    @app.task(retry=Retry(max_attempts=2))
     async def export():
         await asyncio.Event().wait()
 

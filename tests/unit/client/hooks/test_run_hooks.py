@@ -191,7 +191,7 @@ async def test_a_timeout_is_a_failure(cluster):
 async def test_a_cancel_or_a_release_is_no_failure(cluster, how):
     client, started = cluster.client(), asyncio.Event()
 
-    @task(retry=Retry(max_attempts=1))
+    @task(retry=Retry(max_attempts=1 if how == "cancel" else 2))
     async def slow():
         started.set()
         try:
@@ -323,7 +323,7 @@ async def test_a_deadline_that_stops_a_task_is_one_failure(cluster, how):
         try:
             await (run.receive("never") if how == "suspended" else asyncio.sleep(3_600))
         except asyncio.CancelledError:
-            if how != "returns":
+            if not (how == "returns" and run.cancelled):
                 raise
 
     async def many(items: list[int]) -> None:

@@ -204,11 +204,12 @@ async def test_a_running_worker_notices_that_its_queue_has_got_another_store(sto
             patch.setenv("TIMEBALL_STORE", str(store.root.with_name("other")))
             async with Worker(cluster.client(), tasks=[work]):
                 await cluster.advance(seconds=1)
-        job = await work.submit(client, "x", "result")
+        job = await work.with_options(retry=Retry(max_attempts=2)).submit(client, "x", "result")
         await cluster.advance(seconds=20)
         with pytest.raises(InvalidRequest, match="nobody could read its results"):
             await old.stop()
-        assert ((await client.execution(job.id)).state, objects_in(store.url)) == ("scheduled", [])
+        view = await client.execution(job.id)
+        assert (view.state, view.attempts_used, objects_in(store.url)) == ("scheduled", 0, [])
 
 
 async def test_a_submitter_with_another_store_is_warned(store, monkeypatch, caplog):
@@ -226,9 +227,11 @@ async def test_a_worker_that_stops_during_an_outage_uses_up_no_attempt(store):
         async with Worker(cluster.client(), tasks=[work]):
             await cluster.advance(seconds=1)
             await store.kill()
-            job = await work.submit(cluster.client(), "x", "result")
+            twice = work.with_options(retry=Retry(max_attempts=2))
+            job = await twice.submit(cluster.client(), "x", "result")
             await cluster.advance(seconds=3)
         await cluster.advance(seconds=15)
+        assert (await cluster.client().execution(job.id)).attempts_used == 0
         await store.start()
         async with Worker(cluster.client(), tasks=[work]):
             assert await job.result() == LARGE

@@ -87,7 +87,7 @@ async def test_a_group_that_obeys_a_shutdown_is_no_failure(app):
         finally:
             current_execution().raise_if_cancelled()
 
-    @app.task(retry=Retry(max_attempts=1))
+    @app.task
     async def export():
         async with asyncio.TaskGroup() as group:
             group.create_task(branch())

@@ -79,11 +79,13 @@ class Parcel(pydantic.BaseModel):
 ARGS = {"order": {"customer": "acme", "total": 2.5}, "card": CARD}
 
 
-def charge_task(app=None, **options):
+def charge_task(app=None, with_defaults=False, **options):
     async def charge(order: Order, card: str, region: str = "eu", password: str = "hunter2"):
         """Charge a card."""
         return order.customer
 
+    if with_defaults:
+        charge.__defaults__ = (None, None, *charge.__defaults__)
     options = {"name": "charge", "sensitive": ["card"], **options}
     return (app or App("shop", version="1")).task(**options)(charge)
 
@@ -119,7 +121,8 @@ def test_every_job_option_is_compared():
 @pytest.mark.parametrize("option", OPTIONS)
 @virtual
 async def test_the_route_and_enqueue_create_equal_jobs(option):
-    charge = charge_task(**OPTIONS[option])
+    # A schedule calls its task without arguments.
+    charge = charge_task(**OPTIONS[option], with_defaults=option == "periodic")
     by_python, by_route = await AuthNodes().start(), await declared(charge)
     with working_with(by_python.client()):
         job = await charge.aenqueue(Order("acme", 2.5), CARD)

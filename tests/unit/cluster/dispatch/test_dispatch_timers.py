@@ -8,7 +8,6 @@ from collections import Counter
 import pytest
 
 from timeball.cluster.state.model.records import ExecutionState
-from timeball.cluster.state.schema.bounds import TRIM_STEP
 from timeball.cluster.state.schema.definitions import Cron, RetryPolicy, Timetable
 from timeball.cluster.state.schema.operations import CancelJobs, Claim, Lead, NewJob
 from timeball.cluster.state.schema.results import CancelStatus
@@ -374,10 +373,6 @@ async def test_mass_create_and_cancel_leaves_no_dispatcher_state_behind(world):
     after = sizes(world)
     assert after["jobs"] == before["jobs"] == 100
     assert after["pending"] == after["places"] == after["timers"] == 0
-    assert after.pop("keys") == 200 * 125  # each lasts for its window
+    assert after["keys"] == 0  # none of the jobs has started
     # Stale entries are swept once they are the majority.
     assert all(after[name] <= max(before[name], 130) for name in after), after
-    await world.pass_ms(kept.idempotency_window_ms + 1)
-    for _ in range(200 * 125 // TRIM_STEP + 1):
-        await world.write(Lead("n1", kept))
-    assert sizes(world)["keys"] == 0

@@ -104,15 +104,15 @@ def test_errors_of_retried_jobs_are_shortened_when_memory_is_short(driver):
 
 
 def test_batches_shrink_to_one_job_although_memory_is_short(driver):
-    created = create(driver, retry=RetryPolicy(1), options=Options(batch=Batch(100)))
+    created = create(driver, retry=RetryPolicy(2), options=Options(batch=Batch(100)))
     execution, sizes = driver.machine.job(created.job).executions, []
     fill(driver)
     driver.apply(SetBudget(Budget(BUDGET // 2)))
-    for _ in range(3):
+    for _ in range(4):
         driver.now_ms += 10_000
         sizes.append(batch_size(execution))
         assert driver.apply(op.Expire([(*driver.lease(execution), False)])) == [ItemResult.ACCEPTED]
-    assert (sizes, execution.state) == ([100, 10, 1], ExecutionState.DEAD)
+    assert (sizes, execution.state) == ([100, 10, 1, 1], ExecutionState.DEAD)
 
 
 def test_step_result_beyond_the_memory_budget_fails_its_attempt(driver):
