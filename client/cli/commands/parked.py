@@ -80,7 +80,8 @@ def go_on(
 ) -> None:
     """Accept the difference of one parked run, or of all that match filters.
 
-    The run makes its new call, so a renamed step runs again. Another difference parks it again.
+    A renamed step runs again. A step with other arguments returns its stored value. Another
+    difference parks the run again.
     """
     if given is None:
         filters = _of_parked(filters, every or bool(difference))

@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 from typing import Any
 
-from django.db import transaction
+from django.db.transaction import Atomic, get_connection
 
 from timeball.client.outbox.adapters.django import SavepointsSoFar, is_in_atomic
 from timeball.client.transport import guards
@@ -19,13 +19,13 @@ from timeball.client.transport import guards
 @functools.cache
 def treat_atomic_as_commit() -> None:
     """Install the wrapper, once. It does nothing outside a `TestCase`."""
-    leave = transaction.Atomic.__exit__
+    leave = Atomic.__exit__
 
     def leave_and_send(block: Any, *error: Any) -> None:
         leave(block, *error)
-        _send(transaction.get_connection(block.using))
+        _send(get_connection(block.using))
 
-    transaction.Atomic.__exit__ = leave_and_send
+    Atomic.__exit__ = leave_and_send  # type: ignore[method-assign]
 
 
 def _send(connection: Any) -> None:

@@ -78,7 +78,8 @@ def _with_zone_of(
     # The anchor of a calendar interval is its time of day, and its day of the month.
     if fields.get("time_zone") and new.anchor is None and new.start is None:
         fields["anchor"] = render_timestamp(old.anchor_ms)
-    return _in_zone(messages.Interval(**fields), former.time_zone)
+    interval: messages.Interval = messages.Interval(**fields)
+    return _in_zone(interval, former.time_zone)
 
 
 def _fits_calendar(every: messages.Every) -> bool:

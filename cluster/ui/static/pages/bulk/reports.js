@@ -17,7 +17,7 @@ export const KINDS = {
 };
 
 export const GO_ON_EFFECT =
-  "This accepts the difference for good. The new call is made, so a renamed step runs again.";
+  "This accepts the difference for good. A renamed step runs again. One with other arguments returns its stored value.";
 export const MESSAGE_CHOICES = {
   "": "Refuse if one could answer a repeated step",
   drop_messages: "Drop them, and wait for new ones",
