@@ -9,12 +9,14 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime, timezone
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from zoneinfo import ZoneInfo
 
-from pydantic import BaseModel, TypeAdapter
-
 from timeball.client.runtime.script_names import SCRIPT_FIELD, module_here, script_field
+from timeball.client.values.pydantic_models import is_model_class
+
+if TYPE_CHECKING:
+    from pydantic import TypeAdapter
 
 
 class _Shown(str):
@@ -124,7 +126,7 @@ def _with_zones(value: Any, zones: dict[str, dict[str, str]]) -> Any:
 def _datetimes_in(value: Any) -> Iterator[datetime]:
     if isinstance(value, datetime):
         yield value
-    elif isinstance(value, BaseModel):
+    elif is_model_class(type(value)):
         yield from _datetimes_in(vars(value))
     elif dataclasses.is_dataclass(value):
         yield from _datetimes_in([getattr(value, each.name) for each in dataclasses.fields(value)])
@@ -147,4 +149,7 @@ def _class_named(name: str, script: str | None) -> type:
 
 @functools.lru_cache(maxsize=256)
 def _adapter(kind: type) -> TypeAdapter[Any]:
+    # Each framework installs Pydantic, but `checkpointed` must work without any.
+    from pydantic import TypeAdapter
+
     return TypeAdapter(kind)
