@@ -244,12 +244,15 @@ def test_rescue_of_a_refused_approval_loop(cluster, client, caplog, rescue, drop
         job = approve.submit(client)
         send("for 1")
         send("for 2")
-        recipe = client.execution(job.id).attempts[-1].message.replace("dead replay", rescue)
-        follow(recipe if drops else recipe.replace(" --drop-messages", ""))
+        refused = client.execution(job.id)
+        assert "without repeating the stored step 'ask 1'" in refused.attempts[-1].message
+        command = f"{rescue} {refused.execution_id} --from-checkpoint 'ask 1'"
+        assert "--drop-messages" in run(command, code=1)
+        run(f"{command} {'--drop-messages' if drops else '--keep-messages'}")
         if drops:
             send("for 1")  # a sender's repeat
             send("again for 2")
         cluster.advance(SECOND)
     assert answers == {1: "for 1", 2: "again for 2" if drops else "for 1"}
     warnings = [x.message for x in caplog.records if x.name == "timeball.client"]
-    assert any("2 messages come again" in text for text in warnings) is not drops
+    assert warnings == [], "the operator has chosen what becomes of the messages"

@@ -355,7 +355,7 @@ def test_concurrent_calls_with_equal_prompts_keep_their_answers(jobs, model):
     assert seen[1:] == [seen[0]]
 
 
-def test_a_node_that_skips_a_concurrent_call_is_refused_before_the_next_node(jobs, model, effects):
+def test_a_node_that_skips_a_concurrent_call_is_refused_before_the_next_step(jobs, model, effects):
     chat, items = durable(model_at(model.url)).with_config(tags=["nostream"]), ["a", "b"]
 
     async def asks(_):
@@ -363,13 +363,15 @@ def test_a_node_that_skips_a_concurrent_call_is_refused_before_the_next_node(job
         await asyncio.gather(*map(chat.ainvoke, items))
 
     async def publishes(_):
-        effects.append(await current_execution().receive("approval", bool))
+        run = current_execution()
+        await run.checkpoint("publish", effects.append, await run.receive("approval", bool))
 
     builder = StateGraph(Survey).add_sequence([asks, publishes]).add_edge(START, "asks")
     model.script += [echo] * 3
     assert jobs.start(replayed(durable(builder.compile())), retry=ONCE) == "suspended"
     items.remove("a")
     assert (jobs.send("approval", True), effects) == ("dead", [])
+    assert "without repeating the stored step 'LangGraph/asks/model 2'" in str(jobs.cluster.errors)
 
 
 def test_a_batch_a_stream_a_router_and_a_tool_in_a_node_are_stored(jobs, model, search, effects):
@@ -499,7 +501,8 @@ def test_a_node_that_has_ended_does_not_call_its_tool_again(jobs, search, effect
     jobs.start(replayed(graph_of(look_up), how), retry=ONCE)
     jobs.cluster.run_until_idle()
     assert (jobs.job.state(), effects) == ("dead", ["tea 0"])
-    assert "'LangGraph/look_up' had ended" in str(jobs.cluster.errors[-1])
+    error = str(jobs.cluster.errors[-1])
+    assert "without repeating the stored step 'LangGraph/look_up/search " in error
 
 
 @pytest.mark.parametrize(
@@ -516,7 +519,8 @@ def test_a_node_that_waits_does_not_call_its_tool_again(jobs, search, effects, i
 
     assert jobs.start(replayed(graph_of(plain if is_plain else look_up), how)) == "suspended"
     assert (jobs.send("approval", None), effects) == ("retry", ["tea 0"])
-    assert "other arguments" in str(jobs.cluster.errors[-1])
+    stored = f"LangGraph/{'plain' if is_plain else 'look_up'}/search "
+    assert f"without repeating the stored step '{stored}" in str(jobs.cluster.errors[-1])
 
 
 def test_a_tool_call_that_has_stored_nothing_is_not_taken_for_a_changed_one(jobs, effects):
@@ -539,16 +543,15 @@ def test_a_tool_that_has_failed_beside_a_wait_of_its_node_runs_again(jobs, searc
             if not effects:
                 await asyncio.to_thread(time.sleep, 0.3)
                 raise ConnectionError
-            await durable(tool(search)).ainvoke({"query": "cake"})
-            done.set()
+            async with turn:  # so the new call comes before the stored ones
+                await durable(tool(search)).ainvoke({"query": "cake"})
 
         async def waiting():
-            if effects:
-                await done.wait()
-            await durable(tool(search)).ainvoke({"query": "tea"})
+            async with turn:
+                await durable(tool(search)).ainvoke({"query": "tea"})
             await current_execution().receive("approval")
 
-        done = asyncio.Event()
+        turn = asyncio.Lock()
         await asyncio.gather(failing(), waiting())
 
     assert jobs.start(replayed(graph_of(look_up))) == "retry"

@@ -511,10 +511,20 @@ def test_runs_at_once_and_in_turn_each_keep_their_answers_and_ids(jobs, model):
     assert len({run_id for _, run_id in seen[0]}) == len(model.requests) == 4
 
 
-@pytest.mark.parametrize("later", [["2030-01-02", "2030-02-01"], ["2030-01-01", "2030-02-02"]])
-def test_a_replay_with_other_prompts_does_not_pass_silently(jobs, model, later):
+@pytest.mark.parametrize(
+    ("later", "reason"),
+    [
+        (["Pay 2030-01-01", "Bill 2030-02-01"], "another prompt"),
+        (["Bill 2030-01-01", "Pay 2030-02-01"], "another input"),
+        (["Bill 2030-02-01", "Bill 2030-03-01"], "the question of another call"),
+        (["Bill 2030-01-02", "Bill 2030-02-01"], None),
+        (["Bill 2030-01-01", "Bill 2030-02-02"], None),
+    ],
+    ids=["first text", "second text", "shifted dates", "first date", "second date"],
+)
+def test_a_replay_refuses_other_prompts_unless_only_a_date_is_new(jobs, model, later, reason):
     model.script += [echo] * 2
-    agent, prompts = agent_of(model), ["2030-01-01", "2030-02-01"]
+    agent, prompts = agent_of(model), ["Bill 2030-01-01", "Bill 2030-02-01"]
 
     async def ask():
         for prompt in prompts:
@@ -523,8 +533,9 @@ def test_a_replay_with_other_prompts_does_not_pass_silently(jobs, model, later):
 
     jobs.start(ask)
     prompts[:] = later
-    assert jobs.send("go", None) == "succeeded"
-    assert "has another input" in str(jobs.execution().warnings)
+    state = jobs.send("go", None)
+    assert (state, len(model.requests)) == ("retry" if reason else "succeeded", 2)
+    assert [reason in str(error) for error in jobs.cluster.errors] == [True] * bool(reason)
 
 
 def test_the_tools_of_an_own_toolset_class_are_checkpoints(jobs, model, effects):
