@@ -54,7 +54,7 @@ class ReplayAnswers(Answer, frozen=True, omit_defaults=True):
 
     results: list[Replayed]
     warnings: list[str] = msgspec.field(default_factory=list)
-    """Names the dead children that start from the top, and counts the messages that come again."""
+    """Names the children that are no longer stored, and so start from the top."""
 
 
 class Purge(Request, frozen=True):
