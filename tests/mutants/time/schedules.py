@@ -262,6 +262,14 @@ RULES = (
         ["test_due_run_keeps_its_arguments_when_its_schedule_gets_other_times"],
     ),
     Mutant(
+        "due-run-takes-the-steps-of-other-times",
+        "A workflow's due run is skipped when its schedule gets other times and steps.",
+        "cluster/state/apply/job_updates.py::_change_recurring",
+        "if has_new_steps and",
+        "if False and",
+        ["test_waiting_run_gets_no_steps_that_are_meant_for_other_times"],
+    ),
+    Mutant(
         "late-timer-repeats-a-time",
         "A timer with a past time is accepted only after the name's last time.",
         "cluster/api/writes/schedule_puts.py::_late_timer_ms",
