@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from timeball.client import Cron, TaskFailed, Worker, current_execution, task
-from timeball.client.durable.record import names
+from timeball.client.durable.record import arguments
 from timeball.client.handlers import enqueue_log
 from timeball.client.tasks.periodic import PeriodicTasks
 from timeball.client.testing import VirtualCluster
@@ -100,7 +100,7 @@ async def deploy(first, second):
 @each_kind
 @pytest.mark.parametrize("case", ["added", "removed", "stored without canonical hashes"])
 async def test_replay_is_unaffected_by_fields_that_have_their_defaults(kind, case, monkeypatch):
-    for module in (names, enqueue_log) if case.startswith("stored") else ():
+    for module in (arguments, enqueue_log) if case.startswith("stored") else ():
         monkeypatch.setattr(module, "canonical_hashes", lambda *_: None)
     effects, order = [], (NEW, OLD) if case == "removed" else (OLD, NEW)
     assert not await deploy(*(version(kind(fields), effects) for fields in order))
@@ -114,7 +114,7 @@ async def test_replay_is_unaffected_by_a_new_field_with_a_default_factory(factor
 
 
 async def test_replay_notices_a_new_field_that_is_set():
-    with pytest.raises(TaskFailed, match="the items have changed"):
+    with pytest.raises(TaskFailed, match="the stored step 'pack' with other arguments"):
         await deploy(version(dataclass(OLD), []), version(dataclass(NEW), [], gift_note="Hi"))
 
 
@@ -128,7 +128,7 @@ OTHER_RECORDS = {
 @pytest.mark.parametrize("case", OTHER_RECORDS)
 async def test_replay_notices_a_record_with_other_defaults(case):
     effects = []
-    with pytest.raises(TaskFailed, match="the items have changed"):
+    with pytest.raises(TaskFailed, match="the stored step 'pack' with other arguments"):
         await deploy(*(version(dataclass(x), effects) for x in (OLD, OTHER_RECORDS[case])))
 
 
@@ -145,7 +145,8 @@ async def test_replay_does_not_take_an_enqueue_with_a_changed_default_for_the_st
         return [dispatch, deliver]
 
     versions = (enqueuing(dataclass(x)) for x in (OLD, OTHER_RECORDS["changed default"]))
-    assert "enqueued other jobs" in repr(await deploy(*versions))
+    with pytest.raises(TaskFailed, match=r"a new enqueue.* without repeating the stored receive"):
+        await deploy(*versions)
 
 
 @pytest.fixture(params=["current node", "older node"])
