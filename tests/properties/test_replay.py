@@ -426,6 +426,8 @@ def problems_of(world: InterruptedWorld, execution, items: list[str], unread: li
         return ["it hangs"]
     if execution.state != "succeeded":
         failure = execution.attempts[-1]
+        if failure.outcome == "lease_expired" and world.fault and world.fault.kind == "crash":
+            failure = execution.attempts[-2]  # the crash has hit the last attempt of a refused run
         changing = [node.name for node in nodes if node.kind in CHANGING]
         is_refused = changing and failure.error_type == "CheckpointMismatch"
         return [] if is_refused else [f"{failure.error_type}: {failure.message}"]
