@@ -2,7 +2,7 @@
 
 import asyncio
 import sqlite3
-from contextlib import closing, suppress
+from contextlib import closing
 from datetime import timedelta
 
 import pytest
@@ -34,10 +34,13 @@ async def load(row: int, seconds: int = 0) -> None:
 
 
 @app.task(name="load_all", queue="files")
-async def load_all() -> None:
-    with suppress(Overloaded):
-        await load.aenqueue_many(rows(10), when_full="wait")
+async def load_all(seconds: int = 0) -> list[str]:
+    try:
+        jobs = await load.aenqueue_many(rows(10, seconds), when_full="wait")
+    except Overloaded as error:
+        jobs = error.jobs
     await current_execution().sleep("later", DAY)
+    return [job.status for job in jobs]
 
 
 @app.task(name="in_thread", queue="files")
@@ -252,13 +255,23 @@ async def test_replay_of_a_durable_task_repeats_no_job(cluster, task):
     assert sorted(loaded) == list(range(10))
 
 
-async def test_replay_sends_only_the_jobs_that_its_task_had_given_up(cluster):
+async def test_replay_gives_up_the_jobs_that_its_task_had_given_up(cluster):
     await cluster.client().update_queue("rows", state="paused")
     job = await load_all.aenqueue()
     await cluster.advance(minutes=5)
     await cluster.client().update_queue("rows", state="active")
-    await job.result()
+    assert await job.result() == ["created"] * 3 + ["refused"] * 7
     await cluster.advance(seconds=5)
+    assert sorted(loaded) == [0, 1, 2]
+
+
+async def test_replay_does_not_wait_for_room_again(cluster):
+    job = await load_all.aenqueue(seconds=20)
+    await cluster.advance(minutes=5)
+    await cluster.client().end_sleep(job.execution_id, "later")
+    began_ms = cluster.now_ms
+    assert await job.result() == ["created"] * 10
+    assert cluster.now_ms - began_ms < 5_000
     assert sorted(loaded) == list(range(10))
 
 
