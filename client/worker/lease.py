@@ -34,8 +34,8 @@ from timeball.client.store.references import places_in
 BEATS_PER_LEASE: Final = 3
 """A heartbeat is due after this fraction of the lease, so that two may fail."""
 NEVER_MS: Final = 1 << 61
-LOADING_NOTE: Final = "loading"
-"""The note that a context has until its values have been loaded from the object store."""
+UNCALLED_NOTE: Final = "uncalled"
+"""The note of a started job that has not reached its handler, as while its values are loaded."""
 IMPORTING_NOTE: Final = "importing"
 """The note that a context has while its handler's process imports the code."""
 ONLY_START: Final = (
@@ -132,7 +132,7 @@ class Lease:
 
     @property
     def has_called_handler(self) -> bool:
-        return self.started and LOADING_NOTE not in self.context.notes
+        return self.started and UNCALLED_NOTE not in self.context.notes
 
     @property
     def may_be_released(self) -> bool:

@@ -42,7 +42,7 @@ from timeball.client.messages import (
 )
 from timeball.client.store.references import places_in
 from timeball.client.worker.heartbeats import LeaseKeeper
-from timeball.client.worker.lease import LOADING_NOTE, Lease
+from timeball.client.worker.lease import UNCALLED_NOTE, Lease
 from timeball.client.worker.store_watch import StoreWatch
 from timeball.client.workflows.steps import INPUTS
 
@@ -91,7 +91,7 @@ class Transfers:
         context = lease.context
         delivery = lease.delivery
         # While this note is set, the lease counts as one whose handler has not been called.
-        context.notes[LOADING_NOTE] = True
+        context.notes[UNCALLED_NOTE] = True
 
         def check(is_outage: bool) -> None:
             if is_outage:
@@ -122,7 +122,7 @@ class Transfers:
             context.delivery = await loaded(self._client, delivery, check)
             await self.slots[lease.queue].regain_slot(lease)
         context.notes.pop(MASKER_NOTE, None)  # that of a warning does not know the values
-        del context.notes[LOADING_NOTE]
+        del context.notes[UNCALLED_NOTE]
 
     async def upload(self, lease: Lease, report: Item) -> Item:
         """Return a report with references in place of its large values."""

@@ -70,6 +70,7 @@ class Reader:
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
             "PYTHONPATH": str(patient_nodes.DIRECTORY),
             "PYTHONWARNINGS": "error::UserWarning",
+            "PYTEST_ADDOPTS": "-p no:asyncio",  # the reader has not installed that plugin
             "BROWSER": "true",
         }
         self.exported = {"first": {}, "second": {}}

@@ -9,7 +9,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
+from timeball.client.handlers.durable_methods import BATCH_NOTE
 from timeball.client.middleware import Handle
+from timeball.client.worker.lease import UNCALLED_NOTE
 
 
 class Recycler:
@@ -31,6 +33,9 @@ class Recycler:
     async def __call__(self, context: ExecutionContext, call_next: Handle) -> object:
         """Run one job, unless a limit has been reached."""
         if self._reached:
+            for job in context.notes.get(BATCH_NOTE, [context]):
+                if job.is_only_start:  # any other may have been in an earlier call of its batch
+                    job.notes[UNCALLED_NOTE] = True
             context.stop()  # with this, the cancellation below counts as a release
             raise ExecutionCancelled
         self._started += 1

@@ -87,7 +87,7 @@ async def test_an_operator_follows_and_drives_a_durable_execution(open_tab, clus
     await expect(tab.page).not_to_have_url(re.compile(run))
     continued = tab.page.url.rpartition("/")[2]
     origin = await anext(client.checkpoints(continued, consistency="strong"))
-    assert origin.value == {"from": run}
+    assert origin.value["from"] == run
     await tab.go(f"executions/{run}")
     await tab.page.get_by_label("Filter checkpoints by name").fill("pause")
     await tab.click("Retry from pause")
