@@ -82,14 +82,6 @@ async def test_an_operator_follows_and_drives_a_durable_execution(open_tab, clus
     await tab.page.get_by_role("textbox", name="Value").fill('{"id": 9007199254740993}')
     await tab.click("Send")
     await client.fail([Failure(*await claim(), non_retryable=True)])
-    await tab.click("Continue from pause")
-    await tab.click("Submit job")
-    await expect(tab.page).not_to_have_url(re.compile(run))
-    continued = tab.page.url.rpartition("/")[2]
-    origin = await anext(client.checkpoints(continued, consistency="strong"))
-    assert origin.value["from"] == run
-    await tab.go(f"executions/{run}")
-    await tab.page.get_by_label("Filter checkpoints by name").fill("pause")
     await tab.click("Retry from pause")
     await tab.click("Discard and retry")
     await tab.shows("No checkpoint matches")
@@ -97,6 +89,15 @@ async def test_an_operator_follows_and_drives_a_durable_execution(open_tab, clus
         one.name: one.value async for one in client.unread_messages(run, consistency="strong")
     }
     assert unread == {"early": MARKUP, "approval": {"id": 2**53 + 1}}
+    held = await claim()
+    await client.write_checkpoints([CheckpointWrite(*held, "pause again", value=1)])
+    await client.fail([Failure(*held, non_retryable=True)])
+    await tab.click("Continue from pause again")
+    await tab.click("Submit job")
+    await expect(tab.page).not_to_have_url(re.compile(run))
+    continued = tab.page.url.rpartition("/")[2]
+    origin = await anext(client.checkpoints(continued, consistency="strong"))
+    assert origin.value["from"] == run
 
 
 async def test_a_run_can_be_continued_from_a_time_limit(admin, client):
