@@ -65,7 +65,7 @@ def test_update_keeps_what_it_does_not_name(jobs, before, edit, after):
 def test_whole_schedule_removes_options(cluster, jobs):
     run(f"job create --name a --cron @daily {KEPT}")
     run("job update --name a --schedule " + '{"type":"cron","expression":"@hourly"}')
-    assert jobs()["a"].schedule == Cron("@hourly", "Asia/Tokyo", overlap="skip")
+    assert jobs()["a"].schedule == Cron("@hourly", "Asia/Tokyo", overlap="skip", catch_up="all")
     once = cluster.client().create().job_id
     assert "recurring" in run(f"job update {once} --exclude-date 2040-12-24", code=2)
 
