@@ -619,6 +619,7 @@ def _rewound(checkpoint: Checkpoint, now_ms: int) -> Checkpoint:
         checkpoint,
         created_ms=checkpoint.created_ms - ahead_ms,
         finished_ms=min(checkpoint.finished_ms, now_ms),
+        sent_by_key_ms=min(checkpoint.sent_by_key_ms, now_ms),
         # A delay was added to the wrong log time, but an absolute time is the user's own.
         until_ms=until_ms - ahead_ms if until_ms and not checkpoint.at_instant else until_ms,
     )

@@ -217,6 +217,7 @@ def run_tests(directory, *arguments):
     """Run Python in a project. The system's temporary directory is another one."""
     (directory / "tmp").mkdir()
     variables = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "TMPDIR": str(directory / "tmp")}
+    variables["PYTHONSAFEPATH"] = ""  # the Makefile sets it, which hides the project's modules
     done = subprocess.run(
         [sys.executable, *arguments],
         cwd=directory,
