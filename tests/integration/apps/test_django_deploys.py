@@ -103,7 +103,8 @@ class Site:
             await asyncio.create_subprocess_exec(
                 *(sys.executable, *command),
                 cwd=self.root,
-                env=key.environment(self.urls) | {"RELEASE": str(release)},
+                # The Makefile sets PYTHONSAFEPATH, under which manage.py finds no settings.
+                env=key.environment(self.urls) | {"RELEASE": str(release), "PYTHONSAFEPATH": ""},
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
