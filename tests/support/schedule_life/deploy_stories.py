@@ -56,7 +56,7 @@ class Story:
 
         for module in sorted(modules):
             define(f"{module}.mail", module, "c")
-            # The regions of one App are told apart by the schedules that both have.
+            # The schedules that both have show that these are regions of one App.
             for queue in "ab" if self.layout == "one App for both regions" else "":
                 define(f"{module}.{queue}", module, queue, schedule=Cron("@yearly"))
         for name, code in release.items():
