@@ -19,6 +19,7 @@ FOR_HOSTS = {
 PACKAGES = {
     **FOR_HOSTS,
     "chromium": ["chromium", "fonts-dejavu-core"],
+    "firefox-esr": ["firefox-esr"],
     "bindfs": ["bindfs", "fuse3"],
     "ip": ["iproute2"],
     "curl": ["curl"],
