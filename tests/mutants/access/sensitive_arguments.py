@@ -9,7 +9,7 @@ RULES = (
         "client/handlers/outcomes.py::failed",
         "masker = masker_of(context)",
         "masker = None",
-        ["test_worker_masks_errors_and_logs"],
+        ["test_error_is_masked_before_it_leaves_the_worker"],
     ),
     Mutant(
         "sentry-gets-arguments",

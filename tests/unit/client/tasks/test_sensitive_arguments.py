@@ -21,6 +21,7 @@ from timeball.client import (
 )
 from timeball.client.cli.execution_views import payload_of
 from timeball.client.definitions.sensitive import Masker, masked_payload
+from timeball.client.handlers.outcomes import failed
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.search import arguments as server
 
@@ -170,6 +171,20 @@ async def test_worker_masks_errors_and_logs(client, caplog, failing, marked):
         assert "KeyError: '***'" in text
         assert CARD not in text
     assert CARD not in str([vars(record) for record in caplog.records])
+
+
+async def test_error_is_masked_before_it_leaves_the_worker(client):
+    """The node masks errors too, so the stored attempt does not show this."""
+    reports = []
+
+    @task(sensitive=["card"])
+    async def decline(card: str) -> None:
+        reports.append(failed(ValueError(f"{card} declined"), current_execution()))
+
+    async with Worker(client, tasks=[decline]):
+        await (await decline.submit(client, CARD)).result()
+    assert [one.message for one in reports] == ["*** declined"]
+    assert CARD not in reports[0].backtrace
 
 
 @dataclasses.dataclass

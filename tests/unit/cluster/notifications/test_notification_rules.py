@@ -256,9 +256,11 @@ async def test_sensitive_argument_is_in_no_notification(history_nodes, mark):
     if not mark:
         task = DeclaredTask("pay", "mail", "1", "", TaskDefinition(sensitive=("card",)))
         await client.declare_tasks(TaskDeclarations((task,)))
-    await fail_all(client, "mail", "card 4111-x declined", "trying 4111-x")
+    # No masking recognises a value that the task has changed.
+    await fail_all(client, "mail", "card 4111-x, X-1114 declined", "trying 4111-x, X-1114")
     received = {one.condition: one for one in await receive(client, 8)}
     assert "4111-x" not in repr(received)
+    assert "X-1114" not in repr(received)
     assert received["job_died"].examples[0].arguments == "card=***, order=7"
     assert received["workflow_failed"].title == "1 workflow failed: checkout"
     assert received["workflow_failed"].examples[0].error_type == "Oops"
