@@ -28,6 +28,7 @@ from support.sim.clients.base import MIXED_QUEUES, Environment
 from support.sim.mixed.draws import APP, BATCH_SIZE, ENTITIES, KEYS, LIMITS, Program
 from support.sim.mixed.programs import UNDO
 from timeball.client import ExecutionContext, messages
+from timeball.client.worker.lease import ONLY_START
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.records import (
     Execution,
@@ -244,7 +245,10 @@ class MixedChecker:
             run.holds_key = bool(one.job.options.hold_key and one.job.options.concurrency_key)
         if one.token > run.failed_token and one.latest.outcome is Outcome.FAILED:
             run.failed_token = one.token
-            if (error := one.latest.error) and error.error_type not in _EXPECTED_ERRORS:
+            error = one.latest.error
+            # A worker that stops cannot give back a job whose only attempt has started.
+            is_stopped = error and error.message == ONLY_START and retry_of(one).max_attempts == 1
+            if error and error.error_type not in _EXPECTED_ERRORS and not is_stopped:
                 self._violated(f"job_error: {run} has failed with {error}")
         if one.finished_ms not in (0, run.ended_ms):
             self.progress += 1

@@ -458,7 +458,10 @@ def judge_failures(seen: Timetables) -> Iterator[str]:
 
 
 def judge_payloads(seen: Timetables) -> Iterator[str]:
-    """All attempts of an execution are of one definition, which was current when it began."""
+    """All attempts of an execution are of one definition.
+
+    It was current when the execution began, or when it was due and its schedule got other times.
+    """
     handed: dict[str, list[PayloadDelivered]] = defaultdict(list)
     for one in seen.run.of(PayloadDelivered):
         handed[one.execution_id].append(one)
@@ -475,9 +478,23 @@ def judge_payloads(seen: Timetables) -> Iterator[str]:
         if asked is None or asked.at_us > (began_ms + AHEAD_MS) * 1000:
             yield f"{execution_id}: payload {payload} at {began_ms}: nobody had sent it: {asked}"
         elif asked.source not in seen.uncertain:
-            newest = _newest_before(seen, view.job_id, (began_ms - AHEAD_MS) * 1000)
+            due_us = (instant_ms(view.nominal_at) - AHEAD_MS) * 1000
+            fixed_us = [(began_ms - AHEAD_MS) * 1000, *_new_times_after(seen, view.job_id, due_us)]
+            newest = _newest_before(seen, view.job_id, min(fixed_us))
             if payload < newest:
                 yield f"{execution_id}: payload {payload}, begun at {began_ms} after {newest}"
+
+
+def _new_times_after(seen: Timetables, job_id: str, instant_us: int) -> Iterator[int]:
+    """When the changes of the timetable were sent that were acknowledged after a time."""
+    present = None
+    for asked in seen.asked:
+        response = seen.answer(asked)
+        is_stored = response is not None and response.status in ("created", "changed")
+        if asked.schedule is not None and is_stored and response.job_id == job_id:
+            if present not in (None, asked.schedule) and response.at_us >= instant_us:
+                yield asked.judge_us
+            present = asked.schedule
 
 
 def _newest_before(seen: Timetables, job_id: str, instant_us: int) -> int:

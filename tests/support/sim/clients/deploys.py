@@ -69,11 +69,14 @@ def make_app(version: str, workload: DeployWorkload) -> App:
 
     async def work(number: int, sleep_ms: int) -> None:
         run = current_execution()
-        workload.ran(number, await run.checkpoint("begin", _same, version), version)
+        # A run that is moved passes another version to its stored calls, and must not be parked.
+        with run.unchecked():
+            workload.ran(number, await run.checkpoint("begin", _same, version), version)
         if number % 2 and not run.restart_value(bool, False):
             run.restart(True)
         await run.sleep("sleep", timedelta(milliseconds=sleep_ms))
-        await run.call("child", child.step(number, version))
+        with run.unchecked():
+            await run.call("child", child.step(number, version))
 
     async def without_note(number: int, sleep_ms: int) -> None:
         await work(number, sleep_ms)
