@@ -1,26 +1,57 @@
-/** Changes that the user makes: buttons, dialogs, and the messages that report the outcome. */
+/**
+ * Changes that the user makes: buttons, dialogs, and the messages that report the outcome.
+ *
+ * Every action goes through `perform`. So a second click does nothing, the node's warnings are
+ * shown, a lost response is explained, and nothing outlives the session that began it.
+ */
 
-import { messageOf } from "../lib/api.js";
+import {
+  ApiError,
+  endedSessions,
+  forgetUnanswered,
+  hasUnanswered,
+  messageOf,
+  warned,
+} from "../lib/api.js";
 import { html } from "../lib/html.js";
 import { refresh } from "../lib/polling.js";
 import { route } from "../lib/router.js";
 import { Store, useStore } from "../lib/store.js";
+import { cloneElement } from "../vendor/preact.js";
 import { useLayoutEffect, useRef, useState } from "../vendor/preact-hooks.js";
+import { conflictNotice, enter, fieldOf, inputOf } from "./conflicts.js";
 import { formValues } from "./forms.js";
 import { notice } from "./layout.js";
 
 /** @import {View} from "../lib/html.js" */
+/** @import {Facts, Input} from "./conflicts.js" */
+
+/** @typedef {keyof typeof TOAST_MS} Tone */
+/**
+ * What the node has done, by its response. A plain text is a success; also see `caveat`.
+ * @typedef {string | {text: string, tone: Tone} | undefined} Report
+ */
 
 const TOAST_MS = { good: 5_000, warning: 60_000, bad: 15_000 };
+/** Two clicks within this time are one, also if the node has responded in between. */
+const DOUBLE_CLICK_MS = 600;
 
-const toasts = new Store(/** @type {{text: string, tone: keyof typeof TOAST_MS}[]} */ ([]));
+const toasts = new Store(/** @type {{text: string, tone: Tone}[]} */ ([]));
 /** The open dialog is kept outside the page, so that a live update cannot remove it. */
 const dialog = new Store(/** @type {View} */ (null));
+/** The subjects of the running actions. A button's own state would be lost as Pause turns into Resume. */
+const busySubjects = new Store(/** @type {string[]} */ ([]));
+
 route.subscribe(() => dialog.set(null));
+dialog.subscribe(forgetUnanswered);
+endedSessions.subscribe(() => {
+  dialog.set(null);
+  toasts.set([]);
+});
 
 /**
  * @param {string} text
- * @param {keyof typeof TOAST_MS} [tone]
+ * @param {Tone} [tone]
  */
 export function toast(text, tone = "good") {
   const added = { text, tone };
@@ -28,9 +59,73 @@ export function toast(text, tone = "good") {
   setTimeout(() => toasts.set(toasts.value.filter((one) => one !== added)), TOAST_MS[tone]);
 }
 
-/** @param {{warnings?: string[]}} response */
-export function showWarnings({ warnings }) {
-  if (warnings?.length) toast(warnings.map((text) => `${text}.`).join(" "), "warning");
+/**
+ * The report of an action that has done nothing, or less than the user asked for.
+ * @param {string} text
+ * @returns {Report}
+ */
+export function caveat(text) {
+  return { text, tone: "warning" };
+}
+
+/**
+ * Runs an action, and shows its report with the node's warnings.
+ * @param {() => Promise<Report>} action
+ * @param {(error: unknown) => unknown} onError
+ */
+async function perform(action, onError) {
+  const session = endedSessions.value;
+  const warnings = new Set();
+  const unsubscribe = warned.subscribe((texts) => {
+    for (const text of texts) warnings.add(messageOf(text).replace(/\.?$/, "."));
+  });
+  /** @type {Report} */
+  let report;
+  try {
+    report = await action();
+  } catch (error) {
+    if (session === endedSessions.value) await onError(error);
+  }
+  unsubscribe();
+  if (session !== endedSessions.value) return;
+  const { text, tone } = typeof report === "object" ? report : { text: report, tone: null };
+  if (warnings.size) toast([text ?? [], ...warnings].flat().join(" "), "warning");
+  else if (text) toast(text, tone ?? "good");
+  refresh();
+}
+
+/** @param {unknown} error */
+function isConflict(error) {
+  return error instanceof ApiError && error.status === 412;
+}
+
+/**
+ * @param {unknown} error
+ * @param {boolean} [isFormOpen]
+ */
+function failureText(error, isFormOpen) {
+  if (isConflict(error))
+    return "This has changed since the page showed it, so nothing was done. Look at it again.";
+  if (!(error instanceof ApiError && error.uncertain)) return messageOf(error);
+  const advice =
+    isFormOpen && hasUnanswered()
+      ? "It is safe to submit this form again."
+      : "Check before you try again.";
+  return `${messageOf(error)}. The change may have been applied. ${advice}`;
+}
+
+/** @param {unknown} error */
+function toastFailure(error) {
+  toast(failureText(error), "bad");
+  forgetUnanswered();
+}
+
+/**
+ * A dialog has opened or closed under the pointer, so a second click may hit any button.
+ * @param {MouseEvent} event
+ */
+function isSecondClick(event) {
+  return event.detail > 1;
 }
 
 /** @param {View} content A `Dialog`, or null to close the open one. */
@@ -44,31 +139,31 @@ export function Overlays() {
     <div class="toasts" aria-live="polite">${shown.map(({ tone, text }) => notice(tone, text))}</div>`;
 }
 
-/**
- * A button that makes a change at once. `run` returns the message that reports it.
- * @param {{run: () => Promise<string>, label?: string, children: View}} props
- */
-function ActionButton({ run, label, children }) {
-  const [busy, setBusy] = useState(false);
-  async function onClick() {
-    if (busy) return;
-    setBusy(true);
-    await run().then(toast, (error) => toast(messageOf(error), "bad"));
-    setBusy(false);
-    refresh();
+/** @param {{text: string, subject: string, run: () => Promise<Report>}} props */
+function ActionButton({ text, subject, run }) {
+  const isBusy = useStore(busySubjects).includes(subject);
+  /** @param {MouseEvent} event */
+  async function onClick(event) {
+    if (isSecondClick(event) || busySubjects.value.includes(subject)) return;
+    busySubjects.set([...busySubjects.value, subject]);
+    const pause = new Promise((resolve) => setTimeout(resolve, DOUBLE_CLICK_MS));
+    await Promise.all([perform(run, toastFailure), pause]);
+    busySubjects.set(busySubjects.value.filter((one) => one !== subject));
   }
-  return html`<button type="button" aria-label=${label} aria-disabled=${busy} onClick=${onClick}>
-    ${children}
+  const label = subject ? `${text} ${subject}` : null;
+  return html`<button type="button" aria-label=${label} aria-disabled=${isBusy} onClick=${onClick}>
+    ${text}
   </button>`;
 }
 
 /**
+ * A button that makes a change at once.
  * @param {string} text
  * @param {string} subject Completes the text for screen readers, as in "Pause" "queue mail".
- * @param {() => Promise<string>} run
+ * @param {() => Promise<Report>} run
  */
 export function actionButton(text, subject, run) {
-  return html`<${ActionButton} label=${subject ? `${text} ${subject}` : null} run=${run}>${text}<//>`;
+  return html`<${ActionButton} text=${text} subject=${subject} run=${run} />`;
 }
 
 /**
@@ -78,9 +173,17 @@ export function actionButton(text, subject, run) {
  * @param {() => View | Promise<View>} content
  */
 export function dialogButton(text, subject, content) {
+  /** @param {MouseEvent} event */
+  async function open(event) {
+    if (isSecondClick(event)) return;
+    const session = endedSessions.value;
+    try {
+      showDialog(await content());
+    } catch (error) {
+      if (session === endedSessions.value) toastFailure(error);
+    }
+  }
   const label = subject ? `${text} ${subject}` : null;
-  const open = () =>
-    Promise.resolve(content()).then(showDialog, (error) => toast(messageOf(error), "bad"));
   return html`<button type="button" aria-label=${label} onClick=${open}>
     ${text}
   </button>`;
@@ -92,40 +195,75 @@ export function dialogButton(text, subject, content) {
  * @property {string} [confirm] The text of the button that submits.
  * @property {boolean} [danger]
  * @property {boolean} [wide]
- * @property {(values: Record<string, string>) => Promise<string | undefined>} [submit] Returns the
- *   message that reports the change. If it throws, the dialog stays open and shows the error.
+ * @property {(values: Record<string, string>) => Promise<Report>} [submit] If it throws, the
+ *   dialog stays open and shows the error.
+ * @property {Seen} [seen] For a `submit` that sends a condition.
  */
 
-/** @param {DialogOptions & {children: View}} props */
-function Dialog({ title, confirm, danger, wide, submit, children }) {
+/**
+ * @typedef {object} Seen
+ * @property {Facts} facts What the condition covers. A conflict lists those that have changed.
+ * @property {() => Promise<View>} again Reads the subject, and returns this dialog for it.
+ */
+
+/** @param {DialogOptions & {earlier?: {facts: Facts, input: Input[]}, children: View}} props */
+function Dialog({ title, confirm, danger, wide, submit, seen, earlier, children }) {
   const element = useRef(/** @type {HTMLDialogElement | null} */ (null));
-  const [{ busy, problem }, setStatus] = useState({ busy: false, problem: "" });
-  useLayoutEffect(() => element.current?.showModal(), []);
+  const form = useRef(/** @type {HTMLFormElement | null} */ (null));
+  const edited = useRef(/** @type {Set<string>} */ (new Set())).current;
+  const conflict = earlier && seen && conflictNotice(earlier.facts, seen.facts);
+  const [{ busy, problem }, setStatus] = useState({ busy: false, problem: conflict });
+  useLayoutEffect(() => {
+    element.current?.showModal();
+    if (earlier && form.current) enter(form.current, earlier.input);
+  }, []);
+  useLayoutEffect(() => {
+    if (problem) form.current?.lastElementChild?.scrollIntoView({ block: "nearest" });
+  }, [problem]);
   const close = () => element.current?.close();
 
+  /** @param {Seen} seen */
+  async function reopen({ facts, again }) {
+    const current = /** @type {import("../vendor/preact.js").VNode} */ (await again());
+    if (!form.current) return;
+    const input = inputOf(form.current, edited);
+    // With a new key, the fields start from the current values.
+    showDialog(cloneElement(current, { key: {}, earlier: { facts, input } }));
+  }
+
+  /** @param {unknown} error */
+  async function fail(error) {
+    if (!element.current?.open) return toastFailure(error);
+    if (seen && isConflict(error)) await reopen(seen).catch(fail);
+    else setStatus({ busy: false, problem: notice("bad", failureText(error, true)) });
+  }
+
   /** @param {SubmitEvent} event */
-  async function onSubmit(event) {
+  function onSubmit(event) {
     event.preventDefault();
     if (busy || !submit) return;
-    setStatus({ busy: true, problem: "" });
-    try {
-      const message = await submit(formValues(event));
-      if (message) toast(message);
+    setStatus({ busy: true, problem: undefined });
+    perform(async () => {
+      const report = await submit(formValues(event));
       close();
-    } catch (error) {
-      if (!element.current?.open) toast(messageOf(error), "bad");
-      setStatus({ busy: false, problem: messageOf(error) });
-    }
-    refresh();
+      return report;
+    }, fail);
   }
 
   const onClose = () => element.current && showDialog(null);
+  const onInput = (/** @type {Event} */ event) => edited.add(fieldOf(event.target));
+  /** @param {MouseEvent} event */
+  function ignoreSecondClick(event) {
+    if (!isSecondClick(event)) return;
+    event.preventDefault();
+    event.stopPropagation();
+  }
   return html`<dialog ref=${element} class=${wide ? "wide" : null} aria-label=${title} onClose=${onClose}>
-    <form onSubmit=${onSubmit}>
+    <form ref=${form} onSubmit=${onSubmit} onInput=${onInput}>
       <h2>${title}</h2>
       ${children}
-      <footer>
-        ${problem && notice("bad", problem)}
+      <footer onClickCapture=${ignoreSecondClick}>
+        ${problem}
         <button type="button" onClick=${close}>Close</button>
         ${submit && html`<button class=${danger ? "danger" : "primary"} aria-disabled=${busy}>${confirm}</button>`}
       </footer>

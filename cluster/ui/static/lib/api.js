@@ -18,6 +18,12 @@ const REQUEST_ID = "Timeball-Request-Id";
 export const reachable = new Store(true);
 /** The latest response that rejected the API key. */
 export const rejection = new Store(/** @type {ApiError | null} */ (null));
+/** How many sessions have ended in this tab. What one has begun must not reach the next. */
+export const endedSessions = new Store(0);
+/** The warnings of the latest write that had any. */
+export const warned = new Store(/** @type {readonly string[]} */ ([]));
+/** The request ids of the writes that may or may not have taken effect, by method and target. */
+const unanswered = new Map();
 
 export class ApiError extends Error {
   /**
@@ -29,6 +35,8 @@ export class ApiError extends Error {
     super(message);
     this.status = status;
     this.problem = problem;
+    /** For a write: whether it may have taken effect all the same. */
+    this.uncertain = false;
   }
 
   /** Whether the same request may succeed in a moment, as it does after a leader change. */
@@ -81,6 +89,7 @@ function headersFor(accept, key) {
  */
 async function request(target, options, parse = parseJson) {
   const key = apiKey();
+  const session = endedSessions.value;
   // A browser would remove such a segment, and so call another endpoint.
   if (/\/\.\.?(\/|\?|$)/.test(target)) throw new ApiError(400, "a name cannot be only dots");
   // No page shows a sensitive argument. A node of release 0.24 masks them only on request.
@@ -96,6 +105,7 @@ async function request(target, options, parse = parseJson) {
     reachable.set(false);
     throw new ApiError(0, "the node did not respond");
   }
+  if (session !== endedSessions.value) throw new Error("the session has ended");
   const fromNode = response.headers.get("Content-Type")?.includes("json") ?? false;
   reachable.set(fromNode);
   if (!fromNode && response.status === 401)
@@ -166,49 +176,115 @@ export function getVerbatim(target) {
 }
 
 /**
- * Sends a request with a body. It is repeated across a leader change, if that is certainly safe.
+ * Sends a request, and repeats it across a leader change.
  * @param {string} method
  * @param {string} target
- * @param {unknown} [body]
- * @param {Record<string, string>} [extraHeaders]
+ * @param {{body: unknown, headers?: Record<string, string>, isRepeatable: boolean}} options Unless
+ *   it is repeatable, it is repeated only while it has certainly had no effect.
  */
-export async function send(method, target, body = {}, extraHeaders = {}) {
-  const headers = { "Content-Type": "application/json", ...extraHeaders };
+async function requestWithRetries(method, target, { body, headers, isRepeatable }) {
+  const session = endedSessions.value;
+  const json = { "Content-Type": "application/json", ...headers };
+  let uncertain = false;
   for (let attempt = 1; ; attempt++) {
     try {
-      return await request(target, { method, headers, body: toJson(body) });
+      return await request(target, { method, headers: json, body: toJson(body) });
     } catch (error) {
       if (!(error instanceof ApiError && error.transient)) throw error;
-      if (error.problem?.outcome !== "not_applied" && !(REQUEST_ID in headers)) {
-        const advice = "The change may have been applied: check before you try again.";
-        throw new ApiError(error.status, `${error.message}. ${advice}`, error.problem);
-      }
-      if (attempt === WRITE_ATTEMPTS) throw error;
+      uncertain ||= error.problem?.outcome !== "not_applied";
+      error.uncertain = uncertain;
+      if (attempt === WRITE_ATTEMPTS || (uncertain && !isRepeatable)) throw error;
       await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+      if (session !== endedSessions.value) throw error;
     }
   }
 }
 
 /**
- * Returns a `send` for one form. However often the form is submitted, it takes effect once.
- * @returns {typeof send}
+ * Sends a POST that changes nothing.
+ * @param {string} target
+ * @param {unknown} body
  */
-export function sendingOnce() {
-  const newId = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
-  let id = newId();
-  let uncertain = false;
-  return async (method, target, body, headers) => {
-    try {
-      return await send(method, target, body, { ...headers, [REQUEST_ID]: id });
-    } catch (error) {
-      if (!(error instanceof ApiError)) throw error;
-      if (error.problem?.type.endsWith("key-reused"))
-        throw new Error("An earlier attempt took effect, with the values that the form had then.");
-      uncertain ||= error.transient;
-      // The node remembers a rejection too, so the corrected form needs another id.
-      if (!uncertain) id = newId();
-      if (!error.transient) throw error;
-      throw new Error(`${error.message}. It is safe to submit this form again.`);
-    }
-  };
+export async function postQuery(target, body) {
+  try {
+    return await requestWithRetries("POST", target, { body, isRepeatable: true });
+  } catch (error) {
+    if (error instanceof ApiError) error.uncertain = false;
+    throw error;
+  }
+}
+
+/**
+ * Makes a change. It takes effect once, even if its response is lost and it is sent again.
+ * @param {string} method
+ * @param {string} target
+ * @param {unknown} [body]
+ * @param {Record<string, string>} [conditions]
+ */
+export async function send(method, target, body = {}, conditions = {}) {
+  const write = `${method} ${target}`;
+  const id = unanswered.get(write) ?? newId();
+  const headers = { ...conditions, [REQUEST_ID]: id };
+  try {
+    const response = await requestWithRetries(method, target, {
+      body,
+      headers,
+      isRepeatable: true,
+    });
+    unanswered.delete(write);
+    return withWarnings(response);
+  } catch (error) {
+    if (!(error instanceof ApiError)) throw error;
+    if (error.uncertain) unanswered.set(write, id);
+    if (unanswered.has(write) && error.problem?.type.endsWith("key-reused"))
+      throw new Error("An earlier attempt took effect, with the values that the form had then.");
+    throw error;
+  }
+}
+
+/**
+ * Makes a change whose endpoint cannot recognise a repeat.
+ * @param {string} method
+ * @param {string} target
+ * @param {unknown} [body]
+ */
+export async function sendUnrepeatable(method, target, body = {}) {
+  return withWarnings(await requestWithRetries(method, target, { body, isRepeatable: false }));
+}
+
+/** @param {any} response */
+function withWarnings(response) {
+  if (response.warnings?.length) warned.set(response.warnings);
+  return response;
+}
+
+/** Whether a write has got no response, so that sending it again is a repeat. */
+export function hasUnanswered() {
+  return unanswered.size > 0;
+}
+
+/** From now on, each write is a new one. */
+export function forgetUnanswered() {
+  unanswered.clear();
+}
+
+export function newId() {
+  return crypto.getRandomValues(new Uint32Array(4)).join("-");
+}
+
+/**
+ * The condition of a write that must find what the user saw. The node responds with 412 otherwise.
+ * @param {string | number} version
+ */
+export function ifMatch(version) {
+  return { "If-Match": `"${version}"` };
+}
+
+/**
+ * Reads an object with every change that was acknowledged so far.
+ * @param {string} target
+ * @param {Query} [query]
+ */
+export function getCurrent(target, query = {}) {
+  return get(target, { ...query, consistency: "strong" });
 }

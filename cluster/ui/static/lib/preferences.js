@@ -5,7 +5,7 @@ import { Store } from "./store.js";
 /** @typedef {"localStorage" | "sessionStorage"} Area */
 
 /** One proxy may serve several clusters, under different paths. */
-const PREFIX = `timeball:${location.pathname}:`;
+export const PREFIX = `timeball:${location.pathname}:`;
 
 /**
  * @param {Area} area

@@ -1,7 +1,8 @@
 /** Who is signed in, and which controls they get. The node enforces the same rules. */
 
-import { BASE_URL, get, messageOf, rejection } from "./api.js";
-import { apiKey, setApiKey } from "./preferences.js";
+import { BASE_URL, endedSessions, get, messageOf, rejection } from "./api.js";
+import { apiKey, PREFIX, setApiKey } from "./preferences.js";
+import { href, replacePage } from "./router.js";
 import { Store } from "./store.js";
 
 /** @typedef {{identity?: Api.Identity, needsKey?: boolean, problem?: string, signOutUrl?: string | null}} Session */
@@ -13,13 +14,29 @@ export const proxiedUrls = document.documentElement.dataset.urls;
 
 export const session = new Store(/** @type {Session} */ ({ needsKey: requiresKey && !apiKey() }));
 
+/** A hidden tab sends no requests, and a key stays valid after signing out. So tabs tell each other. */
+const otherTabs = new BroadcastChannel(PREFIX);
+
+otherTabs.onmessage = ({ data: { name, problem } }) => {
+  if (name === session.value.identity?.key_name) endSession(problem);
+};
+
 rejection.subscribe((error) => {
   const isExplained = apiKey() || error?.message.includes("sign-on");
-  signOut(isExplained ? messageOf(error) : undefined);
+  const problem = isExplained ? messageOf(error) : undefined;
+  endInOtherTabs(problem);
+  endSession(problem);
 });
 
+/** The session that has ended by itself. Only the same user returns to its page. */
+let interrupted = /** @type {string | null | undefined} */ (undefined);
+
 export async function identify() {
-  session.set({ identity: await get("v1/identity") });
+  /** @type {Api.Identity} */
+  const identity = await get("v1/identity");
+  if (interrupted && interrupted !== identity.key_name) replacePage(href(""));
+  interrupted = undefined;
+  session.set({ identity });
   return true;
 }
 
@@ -28,14 +45,31 @@ export async function identify() {
  * @param {boolean} remember
  */
 export async function signIn(key, remember) {
-  if (!/^[!-~]+$/.test(key)) return signOut("An API key has only ASCII characters and no spaces.");
+  if (!/^[!-~]+$/.test(key))
+    return endSession("An API key has only ASCII characters and no spaces.");
   setApiKey(key, remember);
-  await identify().catch((error) => signOut(messageOf(error)));
+  await identify().catch((error) => endSession(messageOf(error)));
+}
+
+export function signOut() {
+  endInOtherTabs();
+  endSession();
 }
 
 /** @param {string} [problem] */
-export function signOut(problem) {
+export function endInOtherTabs(problem) {
+  const name = session.value.identity?.key_name;
+  if (name) otherTabs.postMessage({ name, problem });
+}
+
+/** @param {string} [problem] Why it has ended, unless the user has signed out. */
+function endSession(problem) {
+  const name = session.value.identity?.key_name;
+  interrupted = name ?? interrupted;
   setApiKey("");
+  endedSessions.set(endedSessions.value + 1);
+  document.title = "Timeball";
+  if (name && !problem) replacePage(href("")); // the address may have a search for a customer
   const signOutUrl = session.value.identity?.sign_out_url ?? session.value.signOutUrl;
   session.set({ needsKey: true, problem, signOutUrl });
 }

@@ -1,11 +1,11 @@
 /** The versions of apps: what each still holds, draining it, and moving its runs to another. */
 
-import { actionButton, dialogButton, formDialog } from "../components/actions.js";
+import { actionButton, caveat, dialogButton, formDialog } from "../components/actions.js";
 import { field } from "../components/forms.js";
 import { Card } from "../components/layout.js";
 import { table } from "../components/table.js";
 import { badge, tags } from "../components/values.js";
-import { get, path, send } from "../lib/api.js";
+import { get, path, send, sendUnrepeatable } from "../lib/api.js";
 import { count } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { usePoll } from "../lib/polling.js";
@@ -52,7 +52,7 @@ function controls({ name, draining, runs, unpinned = 0 }) {
   const subject = `version ${name}`;
   async function toggle() {
     /** @type {Api.VersionState} */
-    const { changes = [], warnings = [] } = await send(
+    const { changes = [] } = await send(
       "POST",
       path`v1/versions/${name}/${draining ? "resume" : "drain"}`,
     );
@@ -60,7 +60,6 @@ function controls({ name, draining, runs, unpinned = 0 }) {
     return [
       `Version ${name} gets ${draining ? "any job" : "only the jobs that need it"}.`,
       ...declared,
-      ...warnings,
     ].join(" ");
   }
   return [
@@ -78,8 +77,8 @@ export function moveDialog(from, runs) {
   /** @param {Record<string, string>} values */
   async function submit({ to }) {
     /** @type {Api.RunsMoved} */
-    const { moved, warnings = [] } = await send("POST", "v1/versions/move", { ...runs, to });
-    return [`Moved ${count(moved)} to ${to}.`, ...warnings].join(" ");
+    const { moved } = await sendUnrepeatable("POST", "v1/versions/move", { ...runs, to });
+    return moved ? `Moved ${count(moved)} to ${to}.` : caveat("No run was moved.");
   }
   const what = "version" in runs ? "all runs" : "this run and its children";
   return formDialog(

@@ -7,11 +7,12 @@ import { empty, notice, PageHeader } from "../components/layout.js";
 import { SearchForm } from "../components/search-box.js";
 import { get, messageOf, reachable } from "../lib/api.js";
 import { html } from "../lib/html.js";
-import { live, usePoll } from "../lib/polling.js";
+import { live, oldData, usePoll } from "../lib/polling.js";
 import { theme, zone } from "../lib/preferences.js";
 import { href, route } from "../lib/router.js";
-import { signOut } from "../lib/session.js";
+import { endInOtherTabs, signOut } from "../lib/session.js";
 import { useStore } from "../lib/store.js";
+import { dateTime } from "../lib/time.js";
 import {
   useEffect,
   useErrorBoundary,
@@ -72,6 +73,7 @@ export function Shell({ identity }) {
     <main ref=${main} tabindex="-1">
       <${ConnectionNotice} cluster=${cluster} />
       ${cluster?.pause && pauseNotice(cluster.pause)}
+      <${OldDataNotice} />
       ${!OWN_SEARCH_BOX.includes(page) && html`<${SearchForm} key="search ${page}" />`}
       <${Page} key=${page + useStore(zone)} ...${current} />
     </main>
@@ -123,6 +125,16 @@ function ConnectionNotice({ cluster }) {
   );
 }
 
+/** While it is shown, a style takes the colours from the page. */
+function OldDataNotice() {
+  const old = useStore(oldData);
+  if (!old.length) return null;
+  const since = dateTime(Math.min(...old.map((one) => one.loadedMs)));
+  const error = old.find((one) => one.error)?.error ?? "the node is slow to respond";
+  const text = html`<strong>This data is old.</strong> It is from ${since}. ${messageOf(error)}.`;
+  return html`<div class="old-data">${notice("warning", text)}</div>`;
+}
+
 /**
  * @param {string} label
  * @param {import("../lib/store.js").Store<string>} store
@@ -161,8 +173,8 @@ function Settings({ identity }) {
       identity.key_name !== null &&
       html`<div class="identity">
         <p><strong>${identity.key_name}</strong><small>${[...new Set(held)].join("; ")}</small></p>
-        ${!is_person && html`<button type="button" onClick=${() => signOut()}>Sign out</button>`}
-        ${sign_out_url && html`<a class="button" href=${sign_out_url}>Sign out</a>`}
+        ${!is_person && html`<button type="button" onClick=${signOut}>Sign out</button>`}
+        ${sign_out_url && html`<a class="button" href=${sign_out_url} onClick=${() => endInOtherTabs()}>Sign out</a>`}
       </div>`
     }
   </div>`;

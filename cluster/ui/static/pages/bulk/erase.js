@@ -3,7 +3,7 @@
 import { dialogButton, formDialog } from "../../components/actions.js";
 import { notice } from "../../components/layout.js";
 import { link } from "../../components/values.js";
-import { messageOf, send } from "../../lib/api.js";
+import { messageOf, postQuery, send } from "../../lib/api.js";
 import { count, plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { href, navigate } from "../../lib/router.js";
@@ -75,7 +75,7 @@ function useMatches(filter) {
       let cursor = null;
       while (open && !found.done) {
         /** @type {Api.ErasePage} */
-        const page = await send("POST", "v1/erasures/preview", { filter, cursor });
+        const page = await postQuery("v1/erasures/preview", { filter, cursor });
         for (const id of page.ids) found.ids.add(id);
         for (const one of page.unfinished) found.unfinished.set(one.id, one);
         for (const one of page.uncertain) found.uncertain.set(one.id, one);

@@ -4,7 +4,7 @@ import { dialogButton, formDialog } from "../../components/actions.js";
 import { nameField } from "../../components/completion.js";
 import { choice, field, formValues } from "../../components/forms.js";
 import { notice } from "../../components/layout.js";
-import { ApiError, messageOf, send, sendingOnce } from "../../lib/api.js";
+import { messageOf, postQuery, send } from "../../lib/api.js";
 import { count, plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { href, navigate } from "../../lib/router.js";
@@ -148,7 +148,7 @@ function isIncomplete({ to_queue, from_checkpoint }) {
  */
 function usePreview(selection, attempt) {
   /** @typedef {{key?: string, counts?: Api.BulkPreview, problem?: string}} Preview */
-  const [preview, setPreview] = useState(/** @type {Preview} */ ({}));
+  const [counted, setCounted] = useState(/** @type {Preview} */ ({}));
   const key = JSON.stringify([selection, attempt]);
   useLayoutEffect(() => {
     let current = !isIncomplete(selection);
@@ -157,17 +157,14 @@ function usePreview(selection, attempt) {
       let counts = NOTHING;
       while (current) {
         const body = { ...selection, cursor: counts.cursor };
-        counts = added(counts, await send("POST", "v1/bulk/preview", body));
-        if (current) setPreview({ key, counts });
+        counts = added(counts, await postQuery("v1/bulk/preview", body));
+        if (current) setCounted({ key, counts });
         if (!counts.cursor) return;
       }
     }
     /** @param {unknown} error */
     function fail(error) {
-      // `send` would warn that a change may have been applied, but counting changes nothing.
-      const transient = error instanceof ApiError && error.transient;
-      const problem = transient ? (error.problem?.detail ?? "the node did not respond") : error;
-      if (current) setPreview({ key, problem: messageOf(problem) });
+      if (current) setCounted({ key, problem: messageOf(error) });
     }
     const timer = setTimeout(
       () => countAll().catch(fail),
@@ -178,7 +175,7 @@ function usePreview(selection, attempt) {
       clearTimeout(timer);
     };
   }, [key]);
-  return preview.key === key ? preview : {};
+  return counted.key === key ? counted : {};
 }
 
 /**
@@ -201,7 +198,6 @@ function BulkDialog({ action, filter, difference, selected }) {
   const [force, setForce] = useState(false);
   const [rewind, setRewind] = useState({ from_checkpoint: "" });
   const [attempt, setAttempt] = useState(0);
-  const [sendOnce] = useState(sendingOnce);
   const moves = action === "move";
   const rewinds = action === "retry_parked";
   /** @param {Event} event */
@@ -215,7 +211,7 @@ function BulkDialog({ action, filter, difference, selected }) {
   const { counts, problem } = usePreview(selection, attempt);
   async function submit() {
     /** @type {Api.BulkAction} */
-    const started = await sendOnce("POST", "v1/bulk", { ...selection, expected: counts?.matched });
+    const started = await send("POST", "v1/bulk", { ...selection, expected: counts?.matched });
     navigate(href("bulk", started.bulk_id));
     return undefined;
   }

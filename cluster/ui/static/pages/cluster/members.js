@@ -6,7 +6,7 @@ import { Card, notice } from "../../components/layout.js";
 import { reportedProgress } from "../../components/progress.js";
 import { table } from "../../components/table.js";
 import { badge } from "../../components/values.js";
-import { path, send } from "../../lib/api.js";
+import { path, sendUnrepeatable } from "../../lib/api.js";
 import { NONE } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { canOnCluster } from "../../lib/session.js";
@@ -76,7 +76,7 @@ function controls(node, leader, serving) {
 /** @param {string} name */
 function transferDialog(name) {
   async function submit() {
-    await send("POST", "v1/cluster/transfer", { name });
+    await sendUnrepeatable("POST", "v1/cluster/transfer", { name });
     return `Node ${name} is the leader.`;
   }
   return formDialog(
@@ -94,9 +94,8 @@ function removeDialog({ name, votes }, leader, serving) {
   /** @param {Record<string, string>} values */
   async function submit(values) {
     const query = "lose_history" in values ? "?lose_history=true" : "";
-    /** @type {Api.Membership} */
-    const { warnings = [] } = await send("DELETE", path`v1/cluster/members/${name}` + query);
-    return `Removed node ${name}.${warnings.map((text) => ` Warning: ${text}.`).join("")}`;
+    await sendUnrepeatable("DELETE", path`v1/cluster/members/${name}` + query);
+    return `Removed node ${name}.`;
   }
   const others = leader.nodes.filter((node) => node.name !== name);
   const voters = others.filter((node) => node.votes).length;

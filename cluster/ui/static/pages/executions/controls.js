@@ -2,7 +2,7 @@
 
 import { actionButton, dialogButton, formDialog } from "../../components/actions.js";
 import { checkbox, field } from "../../components/forms.js";
-import { path, send, sendingOnce } from "../../lib/api.js";
+import { path, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { href, navigate } from "../../lib/router.js";
 import { can, canSteer } from "../../lib/session.js";
@@ -92,11 +92,11 @@ export function executionControls(execution, job) {
 async function replay(id, options) {
   const body = { execution_ids: [id], ...options };
   /** @type {Api.ReplayAnswers} */
-  const { results, warnings = [] } = await send("POST", "v1/dead/replay", body);
+  const { results } = await send("POST", "v1/dead/replay", body);
   const { status, refusal } = results[0];
   if (status !== "replayed")
     throw new Error(`Cannot retry it: ${refusal || NOT_REPLAYED[status] || status}.`);
-  return ["It will run again.", ...warnings].join(" ");
+  return "It will run again.";
 }
 
 /**
@@ -144,14 +144,13 @@ function rewindTo(checkpoint, values) {
  * @param {string} [name] Without it, the new job goes on from the end.
  */
 export function continueDialog({ execution_id: id, pinned_to }, name, shown = name) {
-  const sendOnce = sendingOnce();
   /** @param {Record<string, string>} values */
   async function submit(values) {
     const body = { ...rewindTo(name, values), version: values.version };
     /** @type {Api.JobCreated} */
-    const created = await sendOnce("POST", path`v1/executions/${id}/continue`, body);
+    const created = await send("POST", path`v1/executions/${id}/continue`, body);
     navigate(href("executions", created.execution_id));
-    return ["Submitted a new job.", ...(created.warnings ?? [])].join(" ");
+    return "Submitted a new job.";
   }
   const title = name ? `Continue from checkpoint ${shown}?` : "Continue as a new job?";
   return formDialog({ title, confirm: "Submit job", submit }, [

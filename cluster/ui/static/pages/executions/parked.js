@@ -4,7 +4,7 @@ import { dialogButton, formDialog } from "../../components/actions.js";
 import { choice } from "../../components/forms.js";
 import { Card, facts } from "../../components/layout.js";
 import { ago, timestamp } from "../../components/values.js";
-import { path, sendingOnce } from "../../lib/api.js";
+import { path, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { can } from "../../lib/session.js";
 import { GO_ON_EFFECT, MESSAGE_CHOICES, messageChoice } from "../bulk/reports.js";
@@ -54,10 +54,9 @@ export function parkedCard(execution, parked) {
  * @param {boolean} isCancelled
  */
 function goOnDialog(id, parked, isCancelled) {
-  const sendOnce = sendingOnce();
   async function submit() {
     // A deploy may have changed the difference since the dialog was opened.
-    await sendOnce("POST", path`v1/executions/${id}/go-on`, { difference: parked.difference });
+    await send("POST", path`v1/executions/${id}/go-on`, { difference: parked.difference });
     return "It goes on.";
   }
   const effect = isCancelled
@@ -74,11 +73,10 @@ function goOnDialog(id, parked, isCancelled) {
  * @param {string} name
  */
 export function retryParkedDialog(id, name, shown = name) {
-  const sendOnce = sendingOnce();
   /** @param {Record<string, string>} values */
   async function submit(values) {
     const body = { from_checkpoint: name, ...messageChoice(values.messages) };
-    await sendOnce("POST", path`v1/executions/${id}/retry-parked`, body);
+    await send("POST", path`v1/executions/${id}/retry-parked`, body);
     return "It will run again.";
   }
   return formDialog(

@@ -11,7 +11,7 @@ import {
   jsonField,
 } from "../../components/forms.js";
 import { notice } from "../../components/layout.js";
-import { BASE_URL, get, getVerbatim, path, sendingOnce } from "../../lib/api.js";
+import { BASE_URL, get, getVerbatim, path, send } from "../../lib/api.js";
 import { splitList } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { parseVerbatim, toJson } from "../../lib/json.js";
@@ -179,7 +179,6 @@ export async function ruleDialog(edited) {
     : [];
   if (edited && !(rule && exact)) throw new Error(`Rule ${edited} has been deleted.`);
   const args = exact?.job.args ?? {};
-  const send = sendingOnce();
   let unused = "";
   /** @param {Record<string, string>} values */
   async function submit(values) {

@@ -4,7 +4,7 @@ import { actionButton, dialogButton, formDialog } from "../../components/actions
 import { Card, empty, loaded, PageHeader } from "../../components/layout.js";
 import { table } from "../../components/table.js";
 import { ago, badge, codeBlock, link } from "../../components/values.js";
-import { get, path, sendingOnce } from "../../lib/api.js";
+import { get, path, send } from "../../lib/api.js";
 import { count } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
@@ -85,11 +85,10 @@ function controls(rule) {
   const subject = `rule ${name}`;
   const target = `${RULES}/${path`${name}`}`;
   async function test() {
-    await sendingOnce()("POST", `${target}/test`);
+    await send("POST", `${target}/test`);
     return `Submitted a test of rule ${name}. A worker delivers it.`;
   }
   function deleteDialog() {
-    const send = sendingOnce();
     const submit = () => send("DELETE", target).then(() => `Deleted rule ${name}.`);
     return formDialog(
       { title: `Delete rule ${name}?`, confirm: "Delete", danger: true, submit },

@@ -1,8 +1,8 @@
 /** Creates a named schedule for a task. */
 
-import { formDialog, showWarnings } from "../../components/actions.js";
+import { formDialog } from "../../components/actions.js";
 import { field } from "../../components/forms.js";
-import { ApiError, get, path, sendingOnce } from "../../lib/api.js";
+import { ApiError, get, path, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { href, navigate } from "../../lib/router.js";
 import { jobOf, TaskFields } from "../tasks/new-job.js";
@@ -26,7 +26,6 @@ async function refuseTwin(name, task, queue) {
 }
 
 export function createDialog() {
-  const send = sendingOnce();
   /** @param {Record<string, string>} values */
   async function submit(values) {
     const name = values.name.trim();
@@ -41,7 +40,6 @@ export function createDialog() {
       throw taken ? new Error(`A schedule named ${name} exists: choose another name.`) : error;
     });
     navigate(href("schedules", created.job_id));
-    showWarnings(created);
     return `Created schedule ${name}.`;
   }
   return formDialog(

@@ -1,6 +1,6 @@
 /** Edits a recurring schedule beside a live preview. */
 
-import { formDialog, showWarnings } from "../../components/actions.js";
+import { formDialog } from "../../components/actions.js";
 import {
   checkbox,
   choice,
@@ -153,7 +153,6 @@ export function editDialog(job, schedule) {
       { schedule: { ...REMOVED, ...withoutCalendar(buildSchedule(values)) } },
       condition,
     );
-    showWarnings(changed);
     return changed.status === "unchanged"
       ? "Nothing was changed."
       : `Saved schedule ${nameOf(job)}.`;

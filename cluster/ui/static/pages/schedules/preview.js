@@ -2,7 +2,7 @@
 
 import { notice } from "../../components/layout.js";
 import { badge } from "../../components/values.js";
-import { messageOf, send } from "../../lib/api.js";
+import { messageOf, postQuery } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { DAY, MINUTE, now, relative, toInput, toMs } from "../../lib/time.js";
 import { useEffect, useState } from "../../vendor/preact-hooks.js";
@@ -19,7 +19,7 @@ const WEEK = 7 * DAY;
  * @returns {Promise<Api.SchedulePreviewed>}
  */
 export function preview(schedule, count, after) {
-  return send("POST", "v1/schedules/preview", { schedule, count, after });
+  return postQuery("v1/schedules/preview", { schedule, count, after });
 }
 
 /**

@@ -3,7 +3,7 @@
 import { formDialog } from "../../components/actions.js";
 import { field, jsonField } from "../../components/forms.js";
 import { notice } from "../../components/layout.js";
-import { get, messageOf, path, send, sendingOnce } from "../../lib/api.js";
+import { get, messageOf, path, postQuery, send } from "../../lib/api.js";
 import { batchLimits, plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { isObject, parseVerbatim, toJson } from "../../lib/json.js";
@@ -129,7 +129,7 @@ function callOf(values) {
  * @returns {Promise<Api.NewJob>}
  */
 async function jobOfDeclared(values) {
-  return (await send("POST", path`v1/tasks/${values.task.trim()}/preview`, callOf(values))).job;
+  return (await postQuery(path`v1/tasks/${values.task.trim()}/preview`, callOf(values))).job;
 }
 
 /**
@@ -278,7 +278,6 @@ export function TaskFields() {
 }
 
 export function runTaskDialog() {
-  const sendOnce = sendingOnce();
   const messageId = newMessageId();
   /** @param {Record<string, string>} values */
   async function sendOrStart(values) {
@@ -286,7 +285,7 @@ export function runTaskDialog() {
     if (!idempotency_key || !name) throw new Error("Enter both a key and a message name.");
     const message = { idempotency_key, name, value: parseVerbatim(value), message_id: messageId };
     /** @type {Api.MessageSent} */
-    const sent = await sendOnce("POST", "v1/messages", { ...message, job: await jobOf(values) });
+    const sent = await send("POST", "v1/messages", { ...message, job: await jobOf(values) });
     navigate(href("executions", sent.execution_id));
     return sent.job?.merged ? "Sent the message to the key's job." : "Submitted a new job.";
   }
@@ -295,8 +294,8 @@ export function runTaskDialog() {
     if (values.key || values.message) return sendOrStart(values);
     /** @type {Api.JobCreated} */
     const created = values.declared
-      ? await sendOnce("POST", path`v1/tasks/${values.task.trim()}/jobs`, callOf(values))
-      : await sendOnce("POST", "v1/jobs", await jobOf(values));
+      ? await send("POST", path`v1/tasks/${values.task.trim()}/jobs`, callOf(values))
+      : await send("POST", "v1/jobs", await jobOf(values));
     navigate(href("executions", created.execution_id));
     return "Submitted a new job.";
   }

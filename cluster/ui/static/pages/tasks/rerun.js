@@ -2,7 +2,7 @@
 
 import { formDialog } from "../../components/actions.js";
 import { jsonField } from "../../components/forms.js";
-import { getVerbatim, path, sendingOnce } from "../../lib/api.js";
+import { getVerbatim, path, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { isObject, LARGE_CHARACTERS, parseVerbatim, toJson } from "../../lib/json.js";
 import { href, navigate } from "../../lib/router.js";
@@ -59,7 +59,6 @@ export async function rerunDialog(job, id) {
   const payload = await payloadOf(job, id);
   const shown = editable(maskedArguments(payload));
   const hidden = sensitiveNames(payload);
-  const send = sendingOnce();
   /** @param {Record<string, string>} values */
   async function submit(values) {
     const edited = parseVerbatim(values.args);
@@ -72,7 +71,7 @@ export async function rerunDialog(job, id) {
     /** @type {Api.JobCreated} */
     const created = await send("POST", path`v1/jobs/${id}/rerun`, changes(shown, edited));
     navigate(href("executions", created.execution_id));
-    return ["Submitted a new job.", ...(created.warnings ?? [])].join(" ");
+    return "Submitted a new job.";
   }
   return formDialog(
     { title: `Rerun ${task || "this job"}`, confirm: "Submit job", submit },
