@@ -36,6 +36,7 @@ from msgspec.structs import asdict, astuple, force_setattr
 
 from timeball.client.api import facts
 from timeball.client.api.client import Client
+from timeball.client.api.read_ahead import ReadAhead
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync
 from timeball.client.api.wait_reasons import REASON_TIMEOUT_MS, known_reason, with_reason
 from timeball.client.definitions.times import Duration, duration_ms
@@ -130,6 +131,7 @@ def wait_for_result(
     wait_ms: Duration,
     *,
     names: Collection[str] | None = None,
+    batch: ReadAhead | None = None,
 ) -> Any:
     """Return a decoded result, or with a `Client` a coroutine. Raises `TaskFailed` or TimeoutError.
 
@@ -138,7 +140,9 @@ def wait_for_result(
     """
 
     async def read() -> Any:
-        execution: ExecutionView = await invoke(client, "wait", execution_id, wait_ms=wait_ms)
+        execution = None if batch is None else await batch.take(execution_id)
+        if execution is None:
+            execution = await invoke(client, "wait", execution_id, wait_ms=wait_ms)
         if names is not None and execution.task not in names:
             raise NotFound(f"task {task!r} has no job {execution_id!r}")
         if execution.state not in ENDED:
@@ -653,6 +657,10 @@ class TaskJob(_BoundJob, Asking, Generic[T_co], frozen=True):
 def bind(client: Client | SyncClient, read: Callable[..., Any], created: Any) -> Any:
     """Give a `JobCreated`, or each in a list, the methods of a handle."""
     if isinstance(created, list):
+        if isinstance(client, Client | SyncClient):  # and not a test's mock
+            ids = [each.execution_id for each in created if isinstance(each, JobCreated)]
+            stepped = client if isinstance(client, Client) else client.stepped
+            read = partial(read, batch=ReadAhead(stepped, ids))
         return [bind(client, read, each) for each in created]
     if not isinstance(created, JobCreated):  # a user's test has replaced the client by a mock
         return created

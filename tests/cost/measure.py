@@ -15,7 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from cost import leader_load, worker_load
+from cost import leader_load, results_load, worker_load
 from cost.leader_load import START_MS
 from timeball.client.testing.virtual_time import VirtualTime
 
@@ -36,6 +36,7 @@ LOADS = {
     "single": (2_000, leader(5_000, 1, 1)),
     "fleet": (8_000, leader(10_000, 1, 1, ahead_ms=0, fleet={})),
     "schedules": (4_000, leader(0, 400, 200, mode="preloaded", recurring=True)),
+    "results": (5_000, results_load.run),
 }
 """The number of executions of each load, and the function that runs them."""
 

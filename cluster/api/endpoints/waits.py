@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
 from timeball.client import messages
@@ -10,7 +11,8 @@ from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import Endpoints, Reply
 from timeball.cluster.api.endpoints.executions import render_execution
 from timeball.cluster.api.views.executions import rendered_size
-from timeball.cluster.history.lookups import may_see_workflow
+from timeball.cluster.archive.interface import ArchiveUnavailable
+from timeball.cluster.history.lookups import executions_in, may_be_archived, may_see_workflow
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.requests import status_of
 from timeball.cluster.state.model.transitions import TERMINAL
@@ -29,7 +31,7 @@ endpoints: Final = Endpoints("executions")
     Poll this instead of holding a connection for each `Prefer: wait`. It responds at once.
 
     `ready` leaves out what the node knows to be unfinished. An execution that has ended comes with
-    its view, if it is in memory and fits into the response. For any other entry, `GET` the
+    its view, if that fits into the response. For any other entry, `GET` the
     execution, workflow or reply: it may also be unknown, replaced or still unfinished.
     """,
     permission=permissions.READ_OR_SUBMIT,
@@ -41,33 +43,55 @@ async def check_waits(call: ApiCall) -> messages.ReadyWaits:
     body: messages.WaitCheck = call.body()
     await call.wait_until_fresh()
     services = call.services
-    ready = []
+    ready: dict[int, messages.ExecutionView | None] = {}
+    absent: dict[int, tuple[int, int]] = {}
     free_bytes = MAX_PAGE_BYTES
+
+    def list_with_view(index: int, execution: Execution) -> None:
+        nonlocal free_bytes
+        free_bytes -= rendered_size(execution)
+        # One that does not fit is still listed, and the client gets its view with a GET.
+        if free_bytes >= 0:
+            ready[index] = render_execution(call, execution, services.wall_clock_ms())
+
     for index, target in enumerate(body.waits):
         await services.time_slice.begin()
-        execution = _in_memory(call, target.execution_id)
-        view = None
+        # Hidden, unknown and malformed ids are all listed as ready, so nothing is revealed. The
+        # client's GET then gets the error.
+        identity = _identity(target.execution_id)
+        execution = _visible(call, services.state.execution(*identity))
         if execution is not None:
             # A crowded leader lets workers delay their reports, but not those of awaited tasks.
             services.awaited_tasks.note(execution.job)
         if _goes_on(call, target, execution):
             continue
-        if execution is not None and target.message_id is None:
-            free_bytes -= rendered_size(execution)
-            # One that does not fit is still listed, and the client gets its view with a GET.
-            if free_bytes >= 0:
-                view = render_execution(call, execution, services.wall_clock_ms())
-        ready.append(messages.ReadyWait(index, view))
-    return messages.ReadyWaits(ready)
+        ready[index] = None
+        if target.message_id is not None:
+            continue
+        if execution is not None:
+            list_with_view(index, execution)
+        elif may_be_archived(call, identity[0]):
+            absent[index] = identity
+    with suppress(ArchiveUnavailable):
+        while absent and free_bytes > 0:
+            page = await services.archive.executions(list(absent.values()))
+            for index, archived in zip(list(absent), page, strict=False):
+                await services.time_slice.begin()
+                # A replay may have brought it back into memory meanwhile.
+                is_back = services.state.execution(*absent.pop(index)) is not None
+                if archived is not None and not is_back and call.may_see(archived.execution.job):
+                    list_with_view(index, executions_in(call, [archived])[0])
+    return messages.ReadyWaits([messages.ReadyWait(*each) for each in ready.items()])
 
 
-def _in_memory(call: ApiCall, execution_id: str) -> Execution | None:
+def _identity(execution_id: str) -> tuple[int, int]:
     try:
-        execution = call.services.state.execution(*decode_execution_id(execution_id))
+        return decode_execution_id(execution_id)
     except ValueError:
-        return None
-    # Hidden, unknown and malformed ids are all listed as ready, so nothing is revealed. The
-    # client's GET then finds the execution in the archive, or gets the error.
+        return 0, 0  # no job has this id
+
+
+def _visible(call: ApiCall, execution: Execution | None) -> Execution | None:
     return execution if execution is not None and call.may_see(execution.job) else None
 
 

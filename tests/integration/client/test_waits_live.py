@@ -4,6 +4,7 @@ import asyncio
 import sqlite3
 from contextlib import aclosing, asynccontextmanager, closing
 from datetime import timedelta
+from unittest.mock import patch
 
 import pytest
 
@@ -51,6 +52,24 @@ async def test_state_after_a_stream_has_ended_is_never_older(shared_cluster):
 
     async with working(shared_cluster, speak):
         await asyncio.to_thread(follow)
+
+
+@task(queue="waits")
+async def double(number: int) -> int:
+    return 2 * number
+
+
+async def test_blocking_loop_over_a_batch_reads_results_together(shared_cluster):
+    def read():
+        with APP.sync_client(shared_cluster.urls) as client:
+            jobs = double.submit_many(client, [(number,) for number in range(300)])
+            assert [job.result() for job in jobs] == list(range(0, 600, 2))  # as they end
+            with patch.object(client, "wait", wraps=client.wait) as wait:
+                assert [job.result() for job in jobs] == list(range(0, 600, 2))
+            assert wait.call_count < 100
+
+    async with working(shared_cluster, double):
+        await asyncio.to_thread(read)
 
 
 async def test_blocking_and_async_calls_of_a_process_share_what_they_have_seen(shared_cluster):
