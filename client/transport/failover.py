@@ -30,7 +30,13 @@ import enum
 import math
 from collections.abc import Sequence
 from random import Random
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+from msgspec.structs import force_setattr
+
+from timeball.client.definitions.times import Duration, duration_ms
+from timeball.client.messages.durations import NamedUnits
 
 MAX_ATTEMPTS = 100
 """The most attempts in a row without a pause, so that a `Backoff` of zero cannot spin."""
@@ -93,11 +99,19 @@ RULES = {
 }
 
 
-class Backoff(NamedTuple):
+class Backoff(msgspec.Struct, frozen=True, metaclass=NamedUnits):
     """Bounds the pauses between retries: the nth is uniform in [0, min(cap_ms, base_ms × 2ⁿ⁻¹)]."""
 
     base_ms: int = 50
     cap_ms: int = 2_000
+
+    if TYPE_CHECKING:
+
+        def __init__(self, base_ms: Duration = ..., cap_ms: Duration = ...) -> None: ...
+
+    def __post_init__(self) -> None:
+        for name in self.__struct_fields__:
+            force_setattr(self, name, duration_ms(getattr(self, name), name))
 
     def bound_ms(self, pauses: int) -> int:
         """Return the upper bound of the pause that follows `pauses` earlier ones."""

@@ -32,7 +32,9 @@ class Lowest(Random):
 
 
 def attempts(nodes: Nodes | None = None, rng: Random | None = None, deadline_ms: int = 60_000):
-    return Attempts(nodes or Nodes([A, B, C]), Backoff(50, 2_000), rng or Highest(), deadline_ms)
+    return Attempts(
+        nodes or Nodes([A, B, C]), Backoff(base_ms=50, cap_ms=2_000), rng or Highest(), deadline_ms
+    )
 
 
 def test_every_failure_kind_has_a_failover_rule() -> None:

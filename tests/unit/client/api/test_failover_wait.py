@@ -253,7 +253,7 @@ def test_an_error_in_production_does_not_advise_a_local_cluster(options, down, c
 
 
 @pytest.mark.parametrize("call", [lambda x: x.create(queue="q"), lambda x: next(x.events())])
-@pytest.mark.parametrize("backoff", [None, Backoff(20, 150)])
+@pytest.mark.parametrize("backoff", [None, Backoff(base_ms=20, cap_ms=150)])
 def test_a_long_timeout_is_honoured(call, backoff, down, clock):
     timeout_ms = 70_000 if backoff is None else 5_000
     client = SyncClient(down, timeout_ms=timeout_ms, backoff=backoff, **clock.options)

@@ -120,7 +120,7 @@ def test_bound_method_or_checked_first_parameter_is_accepted():
         task(function)
 
 
-@pytest.mark.parametrize("option", [{"countdown": 5}, {"delay": HOUR}])
+@pytest.mark.parametrize("option", [{"countdown": 5}, {"delay": HOUR}, {"delay_ms": 5}])
 def test_delay_that_would_become_a_keyword_argument_is_refused(timeball_immediate, option):
     @task
     def echo(**values: Any) -> list[str]:
@@ -134,6 +134,8 @@ def test_delay_that_would_become_a_keyword_argument_is_refused(timeball_immediat
         echo.enqueue(**option)
     assert echo.enqueue(eta="tomorrow", size=5).result() == ["eta", "size"]
     assert ship.enqueue(delay=5).result() == 5
+    passed_on = {"idempotency_key": "charge-7", "priority": 9, "queue": "support"}
+    assert echo.enqueue(**passed_on).result() == list(passed_on)
 
 
 @task

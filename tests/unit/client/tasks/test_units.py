@@ -8,6 +8,7 @@ import pytest
 
 from timeball.client import (
     After,
+    Backoff,
     Batch,
     Debounce,
     Every,
@@ -77,3 +78,11 @@ async def test_worker_refuses_a_number_as_its_grace(timeball_cluster):
         with pytest.raises(TypeError, match=r"timedelta\(seconds=30\)"):
             await worker.stop(30)
         await worker.stop(timedelta(seconds=30))
+
+
+def test_backoff_takes_a_number_only_by_keyword():
+    with pytest.raises(TypeError, match="timedelta"):
+        Backoff(1, 30)
+    expected = Backoff(base_ms=1_000, cap_ms=30_000)
+    assert Backoff(timedelta(seconds=1), timedelta(seconds=30)) == expected
+    assert Backoff(0, 0).bound_ms(5) == 0
