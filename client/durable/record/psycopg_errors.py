@@ -24,7 +24,7 @@ def settable(kind: type) -> type:
     return type(kind.__name__, (kind,), names | dict.fromkeys(("diag", "pgcode", "pgerror")))
 
 
-def restore_diagnostics(error: Exception) -> None:
+def restore_diagnostics(error: BaseException) -> None:
     """Pass the stored `diag` to psycopg 3, whose property hides that attribute."""
     if _is_of("psycopg", type(error)) and "diag" in vars(error):
         psycopg = sys.modules["psycopg"]

@@ -59,10 +59,12 @@ _NEED_INTERRUPT = ("psycopg.", "asyncio.")
 """psycopg cancels its query only for a `KeyboardInterrupt`, and an event loop logs other errors."""
 
 
-class SoftTimeout(Exception):
+class SoftTimeout(BaseException):
     """Raised inside a task that has run for its `soft_timeout_ms`.
 
-    The task may catch it, clean up and return. Uncaught, it fails the attempt like any other error.
+    The task may catch it by name, clean up and return. `except Exception` does not catch it, so a
+    loop that skips bad rows cannot succeed without the interrupted one. Uncaught, it becomes an
+    `Exception`, and fails the attempt like any other error.
 
     At an `await` it is also a `CancelledError` and a `KeyboardInterrupt`, so that libraries clean
     up. Inside psycopg it is a `KeyboardInterrupt` for the same reason.
@@ -85,8 +87,19 @@ class _SoftCancellation(_SoftInterrupt, asyncio.CancelledError):
     """
 
 
+class _Uncaught(SoftTimeout, Exception):
+    """Its form outside the task, for hooks, middleware and `retry_on`.
+
+    asyncio would take the other subclasses for a cancellation, or stop its loop as for Ctrl-C.
+    """
+
+
+FAILURES = (Exception, SoftTimeout)
+"""What makes a function inside a task fail, as opposed to a stop or a suspension."""
+
 # An attempt's error type is the `__qualname__`, and users know and filter by only one name.
 _SoftInterrupt.__qualname__ = _SoftCancellation.__qualname__ = SoftTimeout.__qualname__
+_Uncaught.__qualname__ = _Uncaught.__name__ = SoftTimeout.__name__
 
 
 def _message(limit_ms: int) -> str:
@@ -139,14 +152,10 @@ class LimitedCoroutine:
                     resume = partial(self._coroutine.throw, self._convert(error, task))
         except StopIteration as returned:
             return returned.value
-        except asyncio.CancelledError as error:
+        except (SoftTimeout, asyncio.CancelledError) as error:
             if not (isinstance(error, SoftTimeout) or self._replaces_soft_timeout(error, task)):
                 raise
-            # Outside the task it must be a plain error. asyncio would take the subclass for a
-            # cancellation, or stop its loop as for Ctrl-C.
-            raise SoftTimeout(_message(self._limit_ms)).with_traceback(
-                error.__traceback__
-            ) from None
+            raise _Uncaught(_message(self._limit_ms)).with_traceback(error.__traceback__) from None
         finally:
             del resume  # it may have an error that refers to this frame
             self._timer.cancel()
@@ -239,8 +248,8 @@ class LimitedCall:
                 finally:
                     self._caller = None
                     _take_pending_exception()
-            except _SoftInterrupt as error:
-                raise SoftTimeout().with_traceback(error.__traceback__) from None
+            except SoftTimeout as error:
+                raise _Uncaught().with_traceback(error.__traceback__) from None
 
     def _left_s(self, margin_s: float = 0) -> float:
         """The limit stops while a durable run is idle, and starts again when it goes on."""

@@ -92,7 +92,7 @@ def error_names() -> list[str]:
     )
     module_of = paths.stored_module if paths else attrgetter("__module__")
     exported = (getattr(timeball.client, name) for name in timeball.client.__all__)
-    errors = [each for each in exported if isinstance(each, type) and issubclass(each, Exception)]
+    errors = [x for x in exported if isinstance(x, type) and issubclass(x, BaseException)]
     errors += [x for each in errors for x in each.__subclasses__() if x.__name__[0] != "_"]
     return sorted({f"{module_of(each)}:{each.__qualname__}" for each in errors})
 

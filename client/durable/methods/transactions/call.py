@@ -38,6 +38,7 @@ from timeball.client.durable.record.calls import (
 from timeball.client.durable.record.uncommitted import SessionWatch
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
 from timeball.client.handlers.executors import is_async
+from timeball.client.handlers.soft_timeout.delivery import FAILURES
 from timeball.client.handlers.transaction_methods import KEY_PREFIX_NOTE
 from timeball.client.runtime.sqlstate import sqlstate_of
 from timeball.client.transport.scopes import current_loop
@@ -77,7 +78,7 @@ class TransactionCall(ValueCall):
         # These are Timeball's own refusals, which a lookup of the row could not overturn.
         except (CheckpointError, CheckpointMismatch):
             raise
-        except Exception as error:
+        except FAILURES as error:
             # The run cannot go on from this error anyway, and the next one finds the row.
             if self._context.must_stop:
                 raise

@@ -10,6 +10,7 @@ import sqlite3
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from time import sleep
 
 import anyio
@@ -149,6 +150,55 @@ async def test_an_uncaught_soft_timeout_is_an_ordinary_failure_and_an_app_sets_b
     assert "asyncio.sleep(600)" in attempt.backtrace
 
 
+async def skip_bad_rows():
+    for _ in range(30):
+        with contextlib.suppress(Exception):
+            await asyncio.sleep(0.3)
+
+
+def skip_bad_rows_in_thread():
+    for _ in range(30):
+        with contextlib.suppress(Exception):
+            time.sleep(0.3)
+
+
+@pytest.mark.parametrize("function", [skip_bad_rows, skip_bad_rows_in_thread])
+async def test_except_exception_does_not_swallow_a_soft_timeout(function):
+    work = task(soft_timeout_ms=50, retry_on=Exception)(function)
+    attempts = (await failure_of(work)).execution.attempts
+    assert [each.error_type for each in attempts] == ["SoftTimeout"] * 2
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_a_replay_repeats_the_soft_timeout_of_a_checkpoint_that_the_task_has_caught(is_async):
+    calls = []
+
+    def slow():
+        calls.append("slow")
+        time.sleep(600)
+
+    async def slow_in_loop():
+        calls.append("slow")
+        await asyncio.sleep(600)
+
+    def in_thread():
+        try:
+            current_execution().sync.checkpoint("slow", slow)
+        except SoftTimeout:
+            current_execution().sync.sleep("cool down", timedelta(hours=1))
+            return "wrapped up"
+
+    async def in_loop():
+        try:
+            await current_execution().checkpoint("slow", slow_in_loop)
+        except SoftTimeout:
+            await current_execution().sleep("cool down", timedelta(hours=1))
+            return "wrapped up"
+
+    work = task(soft_timeout_ms=700)(in_loop if is_async else in_thread)
+    assert (await run(work), calls) == ("wrapped up", ["slow"])
+
+
 async def test_an_async_task_catches_a_soft_timeout_that_also_cancels_its_children():
     @task(soft_timeout_ms=1_000)
     async def work():
@@ -273,7 +323,7 @@ def test_a_soft_timeout_is_raised_in_a_thread(function):
 def test_a_soft_timeout_leaves_an_event_loop_that_the_task_runs():
     with pytest.raises(SoftTimeout) as caught:
         in_thread(compute_in_event_loop, 500)
-    assert type(caught.value) is SoftTimeout
+    assert not isinstance(caught.value, KeyboardInterrupt)
 
 
 def test_a_soft_timeout_ends_a_sleep_that_another_module_has_imported():
