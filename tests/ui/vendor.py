@@ -10,6 +10,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 VENDOR = ROOT / "cluster/ui/static/vendor"
 SOURCES = {
+    "dagre.js": "@dagrejs/dagre/dist/dagre.esm.js",
+    "dagre-license.txt": "@dagrejs/dagre/LICENSE",
     "preact.js": "preact/dist/preact.mjs",
     "preact-hooks.js": "preact/hooks/dist/hooks.mjs",
     "preact-license.txt": "preact/LICENSE",

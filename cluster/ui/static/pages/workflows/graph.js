@@ -1,4 +1,4 @@
-/** Draws a workflow. Only the boxes near the visible part exist, and a block is one canvas. */
+/** Draws a workflow. A block of many steps is one canvas. */
 
 import { colour } from "../../components/chart.js";
 import { toneOf } from "../../components/values.js";
@@ -7,8 +7,8 @@ import { html } from "../../lib/html.js";
 import { theme } from "../../lib/preferences.js";
 import { hrefWith, navigate } from "../../lib/router.js";
 import { useStore } from "../../lib/store.js";
-import { useLayoutEffect, useMemo, useRef, useState } from "../../vendor/preact-hooks.js";
-import { BLOCK_INSET, layOut } from "./layout.js";
+import { useLayoutEffect, useMemo, useRef } from "../../vendor/preact-hooks.js";
+import { BLOCK_INSET, layOut, pathOf } from "./layout.js";
 
 /** @import {Box} from "./layout.js" */
 
@@ -27,8 +27,6 @@ export const STEP_STATES = [
   "skipped",
   "suspended",
 ];
-const OVERSCAN_PX = 600;
-const MAX_EDGES_PER_BOX = 40;
 
 /**
  * Gives the suspended steps, which the API calls scheduled, a state of their own.
@@ -50,7 +48,6 @@ export function Graph({ graph, selected }) {
   const { names, states } = graph;
   const layout = useMemo(() => layOut(graph), [names]);
   const viewport = useRef(/** @type {HTMLDivElement | null} */ (null));
-  const [left, setLeft] = useState(0);
   const chosen = names.indexOf(selected ?? "");
 
   // Bring the chosen step into view. At first, that is the one that failed or is in progress.
@@ -69,28 +66,18 @@ export function Graph({ graph, selected }) {
     }
   }, [selected]);
 
-  const [from, to] = [left - OVERSCAN_PX, left + innerWidth + OVERSCAN_PX];
-  const visible = layout.boxes.filter((box) => box.x + box.width > from && box.x < to);
-  const edges = visible.flatMap((box) => [
-    ...[...box.parents].slice(-MAX_EDGES_PER_BOX).map((parent) => edge(parent, box, from)),
-    ...box.children
-      .filter((child) => child.x >= to)
-      .slice(0, MAX_EDGES_PER_BOX)
-      .map((child) => edge(box, child, from)),
-  ]);
-  const onScroll = () => setLeft(viewport.current?.scrollLeft ?? 0);
-  return html`<div class="graph" ref=${viewport} onScroll=${onScroll} tabindex="0" role="group" aria-label="Graph of the steps">
+  return html`<div class="graph" ref=${viewport} tabindex="0" role="group" aria-label="Graph of the steps">
     <div style=${{ width: `${layout.width}px`, height: `${layout.height}px` }}>
-      <svg aria-hidden="true" width=${to - from} height=${layout.height} style=${{ left: `${from}px` }}>
-        <path d=${edges.join("")} />
+      <svg aria-hidden="true" width=${layout.width} height=${layout.height}>
+        <path d=${layout.edges.map(pathOf).join("")} />
       </svg>
-      ${visible.map((box) => {
+      ${layout.boxes.map((box) => {
         const [step] = box.steps;
         if (box.cell)
           return html`<${Block} key=${step} box=${box} graph=${graph} chosen=${chosen} />`;
         const state = STEP_STATES[Number(states[step])];
         return html`<a key=${step} class="step ${toneOf(state)} ${state}" style=${position(box)} href=${hrefWith({ step: names[step] })}
-          aria-current=${step === chosen} aria-label="${names[step]}: ${state}" title="${names[step]}: ${state}">${names[step]}</a>`;
+          aria-current=${step === chosen} aria-label="${names[step]}: ${state}" title="${names[step]}: ${state}">${nameEnd(names[step])}</a>`;
       })}
     </div>
   </div>`;
@@ -102,14 +89,11 @@ function position({ x, y, width, height }) {
 }
 
 /**
- * @param {Box} parent
- * @param {Box} child
- * @param {number} originX
+ * A long name loses its start, because names such as `shop.orders.tasks.ship` differ at the end.
+ * @param {string} name
  */
-function edge(parent, child, originX) {
-  const [x1, y1] = [parent.x + parent.width - originX, parent.y + parent.height / 2];
-  const [x2, y2] = [child.x - originX, child.y + child.height / 2];
-  return `M${x1} ${y1}C${x1 + 28} ${y1} ${x2 - 28} ${y2} ${x2} ${y2}`;
+function nameEnd(name) {
+  return html`<span class="name-end"><bdi>${name}</bdi></span>`;
 }
 
 /** @param {{box: Box, graph: Api.WorkflowGraph, chosen: number}} props */
@@ -153,7 +137,7 @@ function Block({ box, graph: { names, states }, chosen }) {
     top: `${BLOCK_INSET.top}px`,
   };
   return html`<div class="block" style=${position(box)}>
-    ${caption} <span class="muted">${names[steps[0]]}, …</span>
+    ${caption} ${nameEnd(`${names[steps[0]]}, …`)}
     <canvas ref=${canvas} width=${across * cell * scale} height=${rows * cell * scale} style=${size} role="img"
       aria-label="${caption}, which the table lists" onMouseMove=${onPointer} onClick=${onPointer}></canvas>
   </div>`;
