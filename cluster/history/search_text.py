@@ -62,7 +62,7 @@ _KEYS: Final[dict[str, Place]] = {
 _FIELDS: Final = "|".join(sorted({*_FILTERS, *_KEYS, "error", "id"}))
 _QUOTED: Final = r'"(?:[^"\\]|\\.)*+"'
 _TOKEN: Final = re.compile(
-    rf"(?:(?P<field>{_FIELDS}):(?=\S)|(?P<name>{_QUOTED}|[\w.$@-]++)=)?"
+    rf"(?:(?P<field>{_FIELDS}|(?i:task|state)):(?=\S)|(?P<name>{_QUOTED}|[\w.$@-]++)=)?"
     rf"(?P<value>{_QUOTED}(?=,?(?:\s|$))|(?(name)\S*|\S+)),?",
     re.DOTALL,
 )
@@ -99,6 +99,8 @@ def parse_search(given: dict[str, str]) -> ParsedSearch:
     """Parse `PARAMETERS`. Raises InvalidRequest."""
     query = QueryString(given)
     parameters = QueryString(given)
+    if "state" in parameters:
+        parameters["state"] = parameters["state"].lower()
     terms = []
     loose = []
     any_of: list[Term] = []
@@ -175,7 +177,9 @@ def _tokens(name: str, text: str | None) -> Iterator[_Token]:
         value = found["value"]
         if found["name"] and found.end() < len(found.string):  # as copied from a summary
             value = value.removesuffix(",")
-        yield _Token(found["field"] or "", _unquote(found["name"] or ""), _unquote(value), found[0])
+        field = (found["field"] or "").lower()
+        value = _unquote(value.lower() if field == "state" else value)
+        yield _Token(field, _unquote(found["name"] or ""), value, found[0])
 
 
 def _unquote(text: str) -> str:

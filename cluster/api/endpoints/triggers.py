@@ -41,7 +41,7 @@ from timeball.cluster.api.errors.rejections import (
 from timeball.cluster.api.parsing.edited_payloads import with_arguments, with_payload
 from timeball.cluster.api.parsing.jobs import JobParser
 from timeball.cluster.api.parsing.preconditions import reject_conditions
-from timeball.cluster.api.parsing.task_calls import keys_after_edit
+from timeball.cluster.api.parsing.task_calls import check_edit, keys_after_edit
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.views.jobs import marked_call, render_policy, render_settings
 from timeball.cluster.api.writes.admin import Write
@@ -318,7 +318,8 @@ def _execution_ids(job_id: int, nominals: Sequence[int]) -> list[str]:
     `args` and `remove` edit the `args` of a task's call, or else the keys of the payload. Bytes and
     timestamps that an edit repeats as JSON keep their types, and a type hint stays while its value
     has the same JSON type. An edit of over 64 KiB is stored as given. Named limits and the batch
-    key are derived again, and former sensitive values are hidden, as in an update.
+    key are derived again, and former sensitive values are hidden, as in an update. An edit that the
+    declared task would refuse gets 400; a whole `payload` is not checked.
 
     A job that has not finished, runs a workflow or takes the results of other steps gets 409.
     """,
@@ -346,6 +347,8 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
     call.require_limits_of(job)
     await services.time_slice.wait_for_time()
     payload = edited_payload(job, job.payload, body)
+    if body.args or body.remove:
+        check_edit(services.state, job, payload, changed=_checked(body.args, "args") or ())
     await services.time_slice.wait_for_time()
     if services.state.erasures.barrier != barrier:  # see `calls.store_barrier`
         detail = "an erase may have deleted a stored value of this job: retry"
@@ -421,7 +424,7 @@ async def _find_original(call: ApiCall) -> Job:
 
 
 def edited_payload(job: Job, payload: bytes, body: messages.RerunRequest) -> Any:
-    """Return the payload of a copy of `job`, given that of the original."""
+    """Return a payload of `job` with the edits of a request."""
     if body.payload is not msgspec.UNSET:
         if body.args is not None or body.remove:
             raise InvalidRequest.at("payload", "cannot be combined with `args` or `remove`")

@@ -40,6 +40,9 @@ if TYPE_CHECKING:
     from jsonschema_rs import ValidationError, Validator
 
 _MAX_ERRORS = 10
+_MAX_UNIONS = 4
+"""An error is followed into this many nested unions, each of which checks the value again."""
+_NO_MEMBER = "the value fits none of the types that are allowed"
 _MAX_EXACT_FLOAT = 2**53
 _SCALARS: dict[str, Any] = {"string": str, "integer": int, "number": float, "boolean": bool}
 _KEY_VALUES = (bytes, date, time, timedelta, Decimal, UUID)
@@ -121,7 +124,7 @@ class ArgumentSchema:
         )
         wrong = list(islice((x for x in found if not is_reference(args.get(x[0]))), _MAX_ERRORS))
         others = {name: value for name, value in args.items() if name not in dict(wrong)}
-        errors = [_field_error(error.instance_path, _message(error)) for _, error in wrong]
+        errors = [_field_error(*_explained(self._root, error)) for _, error in wrong]
         return self._read(others, Reading.PAYLOAD, errors)
 
     def completed(
@@ -146,7 +149,7 @@ class ArgumentSchema:
         errors = list(earlier)
         budget = Budget()
         if self._root is None:
-            _refuse(errors)
+            refuse(errors)
             # `enqueue` sends UUIDs in lower case, and keys that are derived from them must agree.
             return args | {x: args[x].lower() for x in self._uuids if type(args.get(x)) is str}
         # The smallest first, so that a large one leaves no other unchecked.
@@ -160,7 +163,7 @@ class ArgumentSchema:
                 read[name] = value
             except RecursionError:
                 errors.append(_field_error((name,), "the value or its schema is nested too deep"))
-        _refuse(errors[:_MAX_ERRORS])
+        refuse(errors[:_MAX_ERRORS])
         return read
 
 
@@ -201,6 +204,29 @@ class _Part:
     def field(self, name: str) -> _Part:
         """Return the schema of an object's property."""
         return self._fields.get(name) or self._others or self._anything
+
+    def nearest_member(
+        self, path: Sequence[str | int], value: Any
+    ) -> tuple[_Part, ValidationError] | None:
+        """Return the member of the union at `path` that a value misses least, and its first error.
+
+        Members of another JSON type do not count.
+        """
+        part = self._referred()
+        for step in path:
+            if isinstance(step, int) and step < len(part._positions):
+                part = part._positions[step]._referred()
+            else:
+                part = part.field(str(step))._referred()
+        misses = []
+        for member in part._members:
+            errors = list(islice(member._validator.iter_errors(value), _MAX_ERRORS))
+            if errors and all(x.instance_path or x.schema_path[-1:] != ["type"] for x in errors):
+                misses.append((len(errors), member, errors[0]))
+        return min(misses, key=lambda miss: miss[0])[1:] if misses else None
+
+    def _referred(self) -> _Part:
+        return self._whole.definition(self._schema.get("$ref", "")) or self
 
     @functools.cached_property
     def _anything(self) -> _Part:
@@ -444,16 +470,41 @@ def _with_quiet_unions(schema: Schema) -> Schema:
     return parts[0]
 
 
+def _is_of_union(error: ValidationError) -> bool:
+    return error.schema_path[-1:] == ["else"]
+
+
 def _message(error: ValidationError) -> str:
-    is_union = error.schema_path[-1:] == ["else"]
-    return "the value fits none of the types that are allowed" if is_union else error.message
+    return _NO_MEMBER if _is_of_union(error) else error.message
+
+
+def _explained(part: _Part | None, error: ValidationError) -> tuple[list[str | int], str]:
+    """Return the place of an error, and its message. For a union, that names the nearest miss."""
+    place = error.instance_path
+    inner: list[str | int] = []
+    nearest = error
+    for _ in range(_MAX_UNIONS):
+        if part is None or not _is_of_union(nearest):
+            break
+        found = part.nearest_member(nearest.instance_path, nearest.instance)
+        if found is None:
+            break
+        part, nearest = found
+        inner += nearest.instance_path
+    if _is_of_union(nearest):
+        return [*place, *inner], _NO_MEMBER
+    if nearest is error:
+        return place, error.message
+    at = f", at {'.'.join(map(str, inner))}" if inner else ""
+    return place, f"{_NO_MEMBER}. For the nearest one{at}: {nearest.message}"
 
 
 def _field_error(path: Collection[str | int], detail: str) -> FieldError:
     return FieldError(".".join(map(str, ("args", *path))), clip(detail, 300))
 
 
-def _refuse(errors: list[FieldError]) -> None:
+def refuse(errors: list[FieldError]) -> None:
+    """Raise InvalidRequest with these errors, if there are any."""
     if errors:
         detail = "; ".join(f"{one.field}: {one.detail}" for one in errors)
         raise InvalidRequest(detail, errors=errors)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import functools
 import operator
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -25,7 +25,7 @@ from timeball.client.definitions.sensitive import Masker
 from timeball.client.errors import Conflict, InvalidRequest
 from timeball.client.messages import LimitUse, TaskDefinition, TaskLimit, clip, is_reference
 from timeball.cluster.api.encoding.payloads import pack_value
-from timeball.cluster.api.parsing.task_arguments import ArgumentSchema, Reading
+from timeball.cluster.api.parsing.task_arguments import ArgumentSchema, Reading, refuse
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.search.arguments import django_call
 from timeball.cluster.state.machine import StateMachine
@@ -121,6 +121,33 @@ def argument_errors(task: TaskDeclaration, call: dict[str, Any]) -> list[message
     except InvalidRequest as error:
         return list(error.errors)
     return []
+
+
+def check_edit(state: StateMachine, job: Job, payload: Any, changed: Collection[str]) -> None:
+    """Raise InvalidRequest if a job's declared task would refuse its edited arguments.
+
+    The values that the edit keeps are not judged: the task's code may have encoded them.
+    """
+    declared = state.declarations.tasks.named(called_task(payload))
+    # The workers of a queue that callers choose at run time do not declare its tasks.
+    of_app = (one for one in declared.values() if one.app and one.app == job.options.app)
+    task = declared.get(job.queue) or next(of_app, None)
+    if task is not None and isinstance(args := payload.get("args", {}), dict):
+        typed = {hint[1] for hint in payload.get("types") or () if isinstance(hint, list)}
+        check_arguments(task, args, unchecked=typed | args.keys() - set(changed))
+
+
+def check_arguments(
+    task: TaskDeclaration, args: dict[str, Any], unchecked: Collection[str], prefix: str = ""
+) -> None:
+    """Raise InvalidRequest unless the arguments fit, apart from the values of `unchecked`."""
+    refuse(
+        [
+            replace(error, field=prefix + error.field)
+            for error in argument_errors(task, {"args": args})
+            if error.field.removeprefix("args").removeprefix(".").split(".")[0] not in unchecked
+        ]
+    )
 
 
 class EditedKeys(NamedTuple):

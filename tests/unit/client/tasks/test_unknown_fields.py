@@ -112,7 +112,7 @@ def test_an_argument_that_would_lose_a_field_is_refused(kind, sent):
     assert "has no field 'cents'" in pay.fit.misfit({"charge": sent})
     with pytest.raises(InvalidArguments, match=r"pay\.charge: \w+ has no field 'cents'"):
         pay.arguments({"charge": sent})
-    with pytest.raises(InvalidRequest, match=r"cents|fits none of the types"):
+    with pytest.raises(InvalidRequest, match="'cents' was unexpected"):
         ArgumentSchema(schema_of(pay._parameters, ())).checked({"charge": sent})
 
 

@@ -453,7 +453,7 @@ async def test_rule_that_could_not_work_is_refused(history_nodes, monkeypatch):
         ("condition.tags", {"condition": When("job_died", tags=["*x"])}),
         ("job.args.notification", {"job": Job("tell", {"notification": 1})}),
         ("job.args", {"job": Job(mail, {"to": "ops@example.com"})}),
-        ("job.args", {"job": Job(mail, {"to": ["a@example.com\nBcc: b@example.com"]})}),
+        ("job.args.to", {"job": Job(mail, {"to": ["a@example.com\nBcc: b@example.com"]})}),
         ("ui_url", {"ui_url": "javascript:alert(1)"}),
         ("name", {"name": "a b"}),
     ):
