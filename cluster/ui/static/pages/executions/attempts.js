@@ -31,10 +31,25 @@ export function attemptSummary(execution) {
     .join(", ");
 }
 
+/**
+ * Says so if the list lacks earlier leases.
+ * @param {Api.ExecutionView} execution
+ */
+export function droppedAttempts({ attempts }) {
+  const dropped = (attempts.at(-1)?.number ?? 0) - attempts.length;
+  const kind = attempts.some((one) => one.resumption) ? "attempts and resumptions" : "attempts";
+  return (
+    dropped > 0 &&
+    html`<p class="body muted">Only ${count(attempts.length)} of its ${count(attempts.length + dropped)} ${kind} are kept.</p>`
+  );
+}
+
 /** @param {Api.ExecutionView} execution It has at least one attempt. */
 export function attemptTimeline({ attempts, nominal_at }) {
   const endOf = (/** @type {Api.AttemptView} */ attempt) => toMs(attempt.finished_at ?? now());
-  const startMs = Math.min(toMs(nominal_at), toMs(attempts[0].claimed_at));
+  // The time before a later attempt was not all spent waiting.
+  const firstMs = toMs(attempts[0].claimed_at);
+  const startMs = attempts[0].number > 1 ? firstMs : Math.min(toMs(nominal_at), firstMs);
   const rows = attempts.map((attempt, place) => {
     const claimedMs = toMs(attempt.claimed_at);
     const bars = [

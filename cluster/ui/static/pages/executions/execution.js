@@ -15,7 +15,7 @@ import { JobAudit } from "../audit.js";
 import { limitLinks } from "../limits/limits.js";
 import { getWaitReason, reasonNotice } from "../queues/waiting.js";
 import { payloadDetails } from "../tasks/arguments.js";
-import { attemptDetails, attemptSummary, attemptTimeline } from "./attempts.js";
+import { attemptDetails, attemptSummary, attemptTimeline, droppedAttempts } from "./attempts.js";
 import { Checkpoints, UnreadMessages } from "./checkpoints.js";
 import { executionControls } from "./controls.js";
 import { parkedCard } from "./parked.js";
@@ -88,6 +88,7 @@ function details(execution, job, run) {
     ${checkpoints + internal_records > 0 && html`<${Checkpoints} key="checkpoints ${id}" execution=${execution} />`}
     ${unread_messages > 0 && html`<${UnreadMessages} key="messages ${id}" execution=${execution} />`}
     <${Card} title=${attempts.some((one) => one.resumption) ? "Attempts and resumptions" : "Attempts"}>
+      ${droppedAttempts(execution)}
       ${attempts.length ? !checkpoints && html`<div class="body">${attemptTimeline(execution)}</div>` : empty("No attempt has started")}
       ${attempts.toReversed().map((attempt, place) => attemptDetails(attempt, place === 0))}
     <//>
