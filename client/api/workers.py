@@ -65,9 +65,13 @@ class WorkerCalls(BaseClient):
         host: str = "",
         version: str = "",
         store_problem: messages.StoreProblem | None = None,
+        is_new: bool = False,
         timeout_ms: Duration | None = None,
     ) -> messages.WorkerRegistered:
-        """Add a worker's details to the list of workers. `Worker` does this every ten seconds."""
+        """Add a worker's details to the list of workers. `Worker` does this every ten seconds.
+
+        `is_new` says that it has just started, so the parked runs of its queues are tried again.
+        """
         body = messages.WorkerDescription(
             queues=list(queues), host=host, version=version, store_problem=store_problem
         )
@@ -75,7 +79,7 @@ class WorkerCalls(BaseClient):
         reply = messages.WorkerRegistered
         # Like a removal, this changes only the leader's memory, so it counts as no write.
         call = HttpCall("PUT", path, reply, encode_request(body), writes=False)
-        return await self._call(call, timeout_ms)
+        return await self._call(call._replace(prefer="worker=new" if is_new else ""), timeout_ms)
 
     @facts.reads(waits=True, for_workers=True)
     async def cancellations(

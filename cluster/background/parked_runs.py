@@ -10,6 +10,7 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
+from timeball.cluster.dispatch.worker_registry import Presence
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.services.node import Services, all_results
 from timeball.cluster.state.model.records import Execution, ExecutionState
@@ -44,10 +45,12 @@ class ParkedRuns:
             watcher.cancel()
         self._watchers = {}
 
-    def _workers(self, queue: str) -> set[str]:
-        return {one.worker for one in self._services.dispatcher.workers().of_queue(queue)}
+    def _workers(self, queue: str) -> set[tuple[Presence, int]]:
+        # A name may be reused. A worker that has signed off gets a new entry, and one that was
+        # killed has its starts counted.
+        return {(one, one.starts) for one in self._services.dispatcher.workers().of_queue(queue)}
 
-    async def _watch(self, queue: str, tried_with: set[str]) -> None:
+    async def _watch(self, queue: str, tried_with: set[tuple[Presence, int]]) -> None:
         clock = asyncio.get_running_loop().time
         while queue in self._services.state.durable.parked:
             began_s = clock()

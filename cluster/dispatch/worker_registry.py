@@ -45,6 +45,8 @@ class Presence:
         """When its latest claim arrived, if one has in this term."""
         self.store_failed_ms = 0
         """When it began to report a problem with its object store."""
+        self.starts = 0
+        """How many processes have announced their start under this name."""
         self.profile = UNKNOWN
         self.host = ""
         self.version = ""

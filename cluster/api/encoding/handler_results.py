@@ -185,6 +185,11 @@ def prefers_heeding_pause(request: Request) -> bool:
     return _preferred(request.headers.get("prefer", ""), "pause") == "heed"
 
 
+def is_new_worker(request: Request) -> bool:
+    """Return whether a description is the first since its worker has started."""
+    return _preferred(request.headers.get("prefer", ""), "worker") == "new"
+
+
 class ClaimPreferences:
     """What a worker asks for in a claim; see `ClaimRequest`."""
 

@@ -17,6 +17,8 @@ from timeball.client import (
     messages,
 )
 from timeball.client.testing import VirtualCluster
+from timeball.client.worker.registration import Registration
+from timeball.cluster.api.endpoints import workers
 from timeball.cluster.background import parked_runs
 from timeball.cluster.state.apply.durable_operations import parking
 from timeball.cluster.state.machine import StateMachine
@@ -67,10 +69,10 @@ class Shop(AsyncExitStack):
         self.order, self.checkout, self.ping = order, checkout, ping
         return [order, checkout, ping]
 
-    async def deploy(self, step, **options):
+    async def deploy(self, step, worker_name=None, **options):
         if self.worker is not None:
             await self.worker.stop()
-        worker = Worker(self.client, tasks=self.code(step, **options))
+        worker = Worker(self.client, tasks=self.code(step, **options), name=worker_name)
         self.worker = await self.enter_async_context(worker)
         await self.cluster.advance(seconds=1)
 
@@ -126,6 +128,19 @@ async def test_rollback_cures_a_run_within_seconds_however_long_its_backoff(shop
     assert shop.effects == [("charge", 0), ("ship", 0)]
     assert (await shop.view(job)).parked is None
     assert shop.state.durable.parked == {}
+
+
+@pytest.mark.parametrize("lacks", ["sign-off", "announcement"])
+async def test_rollback_under_the_same_name_cures_a_run_within_seconds(shop, monkeypatch, lacks):
+    if lacks == "sign-off":  # it is killed
+        monkeypatch.setattr(Registration, "sign_off", lambda _: asyncio.sleep(0))
+    else:  # it is of the previous release
+        monkeypatch.setattr(workers, "is_new_worker", lambda _: False)
+    await shop.park(worker_name="shop-0")
+    await shop.cluster.advance(minutes=11)
+    await shop.deploy("charge", worker_name="shop-0")
+    await shop.cluster.advance(seconds=3)
+    assert shop.effects == [("charge", 0), ("ship", 0)]
 
 
 async def test_backoff_cures_a_run_without_a_change_of_workers(shop, monkeypatch):
