@@ -6,6 +6,7 @@ integrations of agents the answers that are to another question.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Sequence
 from typing import NoReturn
 
@@ -53,6 +54,10 @@ class Differences:
         """The stored questions in whose place the replay has asked others, with that place."""
         self._moved: dict[Hashable, str] = {}
         """The stored questions that the replay has so far asked only in another place."""
+        self._dates: defaultdict[tuple[str, int], set[str]] = defaultdict(set)
+        """By prompt and position in it, the dates that the replay has asked about."""
+        self._redated: dict[tuple[str, int], str] = {}
+        """By the same, the first place whose answer was stored for another date."""
 
     def refuse(
         self, what: str, *, stored: str = "", new: str = "", keys: Sequence[str] = ()
@@ -95,6 +100,22 @@ class Differences:
                 self._questions = set(map(question_of, [*self._table.stored.values()]))
             if asked in self._questions and asked not in self._in_place:
                 self._moved[asked] = place
+
+    def compare_dates(
+        self, prompt: str, asked: Sequence[str], stored: Sequence[str], place: str
+    ) -> None:
+        """Report an answer about another date, if only that date tells two questions apart.
+
+        `prompt` is without its dates. Today's is the same in all questions, so it never counts.
+        """
+        for position, date in enumerate(asked):
+            key = prompt, position
+            self._dates[key].add(date)
+            if len(stored) == len(asked) and stored[position] != date:
+                self._redated.setdefault(key, place)
+            if key in self._redated and len(self._dates[key]) > 1:
+                where = self._redated[key]
+                self.report(f"answer of {where!r}", "another date", f"question: {where}")
 
     def check_moved(self) -> None:
         """Report a question that was asked only in another's place, once the replay is over."""

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from datetime import date, timedelta
 from decimal import Decimal
 from typing import Annotated
+from uuid import uuid4
 
 import pytest
 from langchain.agents import middleware
@@ -38,7 +39,7 @@ from timeball.client import (
     current_sync_client,
     task,
 )
-from timeball.client.agents import checkpointed, uses_durable_calls
+from timeball.client.agents import checkpointed, langgraph_replays, uses_durable_calls
 from timeball.client.agents.langgraph import create_agent, durable
 from timeball.client.agents.langgraph_values import ResultCodec
 from timeball.testing import VirtualCluster
@@ -626,15 +627,38 @@ def test_a_dead_letter_can_be_replayed_from_the_tool_of_an_ended_node(jobs, effe
 
 
 @pytest.mark.parametrize("method", ["put", "aput", "delete", "adelete"])
-def test_a_write_to_the_store_that_replays_would_repeat_gets_a_warning(jobs, method):
+@pytest.mark.parametrize("lasts", [True, False], ids=["database", "memory"])
+def test_a_replay_does_not_undo_what_others_have_written_to_the_store(
+    jobs, monkeypatch, method, lasts
+):
     async def remember(_, store: BaseStore):
         value = [{"likes": "tea"}] if "put" in method else []
         if writing := getattr(store, method)(("users",), "ann", *value):
             await writing
+        for _ in range(2):
+            await store.aput(("notes",), str(uuid4()), {})
 
-    jobs.start(replayed(graph_of(remember, store=InMemoryStore())))
-    (warning,) = jobs.execution().warnings
-    assert f"store.{method}" in warning
+    if lasts:
+        monkeypatch.setattr(langgraph_replays, "InMemoryStore", type(None))
+    store = InMemoryStore()
+    jobs.start(replayed(graph_of(remember, store=store)))
+    assert bool(store.get(("users",), "ann")) == ("put" in method)
+    store.put(("users",), "ann", {"likes": "coffee"})
+    jobs.finish()
+    assert store.get(("users",), "ann").value == {"likes": "coffee"}
+    assert len(store.search(("notes",))) == 2
+
+
+def test_a_replay_fills_the_memory_store_of_another_process(jobs):
+    def remember(_, store: BaseStore):
+        store.put(("users",), "ann", {"likes": "tea"})
+
+    async def ask():
+        store = InMemoryStore()
+        await replayed(graph_of(remember, store=store))()
+        return store.get(("users",), "ann").value
+
+    assert jobs.run(ask) == {"likes": "tea"}
 
 
 def test_a_tool_and_a_checkpointed_function_write_to_the_store_once(jobs, model):

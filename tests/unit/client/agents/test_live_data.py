@@ -99,6 +99,25 @@ def test_a_daily_run_may_have_the_date_in_its_prompt(jobs, model):
     assert_finished(jobs, model, 3)
 
 
+@pytest.mark.parametrize("changes", ["today", "the days"])
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_the_date_that_a_loop_asks_about_counts_but_not_today(jobs, model, framework, changes):
+    async def ask():
+        for day in days:
+            await framework(model.url)(f"Today is 2027-02-0{today}. Summarise 2027-01-0{day}.")
+        await current_execution().receive("approval")
+
+    today, days = 1, [1, 2]
+    model.script += [Say()] * 2
+    jobs.start(ask)
+    today, days = 2, days if changes == "today" else [8, 9]
+    jobs.send("approval", None)
+    if changes == "today":
+        assert_finished(jobs, model, 2)
+    else:
+        assert "with another date" in str(jobs.cluster.errors[0])
+
+
 @pytest.mark.parametrize("later", ["ba", "b", "cab"], ids=["swapped", "lost", "inserted"])
 @pytest.mark.parametrize("part", ["prompt", "instructions"])
 def test_the_answers_for_two_customers_are_never_swapped(jobs, model, part, later):

@@ -516,13 +516,13 @@ def test_runs_at_once_and_in_turn_each_keep_their_answers_and_ids(jobs, model):
     [
         (["Pay 2030-01-01", "Bill 2030-02-01"], "another prompt"),
         (["Bill 2030-01-01", "Pay 2030-02-01"], "another input"),
-        (["Bill 2030-02-01", "Bill 2030-03-01"], "the question of another call"),
-        (["Bill 2030-01-02", "Bill 2030-02-01"], None),
-        (["Bill 2030-01-01", "Bill 2030-02-02"], None),
+        (["Bill 2030-02-01", "Bill 2030-03-01"], "another date"),
+        (["Bill 2030-01-02", "Bill 2030-02-01"], "another date"),
+        (["Bill 2030-01-01", "Bill 2030-02-02"], "another date"),
     ],
     ids=["first text", "second text", "shifted dates", "first date", "second date"],
 )
-def test_a_replay_refuses_other_prompts_unless_only_a_date_is_new(jobs, model, later, reason):
+def test_a_replay_refuses_other_prompts(jobs, model, later, reason):
     model.script += [echo] * 2
     agent, prompts = agent_of(model), ["Bill 2030-01-01", "Bill 2030-02-01"]
 
@@ -534,8 +534,8 @@ def test_a_replay_refuses_other_prompts_unless_only_a_date_is_new(jobs, model, l
     jobs.start(ask)
     prompts[:] = later
     state = jobs.send("go", None)
-    assert (state, len(model.requests)) == ("retry" if reason else "succeeded", 2)
-    assert [reason in str(error) for error in jobs.cluster.errors] == [True] * bool(reason)
+    assert (state, len(model.requests)) == ("retry", 2)
+    assert [reason in str(error) for error in jobs.cluster.errors] == [True]
 
 
 def test_the_tools_of_an_own_toolset_class_are_checkpoints(jobs, model, effects):
