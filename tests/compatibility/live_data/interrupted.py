@@ -11,7 +11,9 @@ three ways, and between two of its leases the world changes once:
 A run that finishes must have the effects of an uninterrupted run that reads what it has read last.
 A run that is parked must have done only what an uninterrupted run of the old world does.
 
-No stored fact reveals that a replay leaves out an enqueue, so each is followed by a step.
+A replay may leave out an enqueue, as `if not notified(): notify.enqueue()` does on purpose. So each
+is followed by a step, which it may not leave out. One exception remains: if the worker dies between
+the two, and live data then leads the replay elsewhere, the job of that enqueue stands.
 """
 
 import asyncio
@@ -79,6 +81,8 @@ class World:
         self.changes_at = self.rng.randint(2, 4)
         self.crashes = 0
         self.failed = set()
+        self.loose = set()
+        """The effects of the enqueues whose steps are not stored."""
         steps = [x.name for x in self.program.walk() if x.kind == "step"] or [""]
         self.change = (
             self.rng.choice(steps),
@@ -90,6 +94,8 @@ class World:
     def begin(self):
         self.leases += 1
         self.root = asyncio.current_task()
+        if durable := current_execution().delivery.durable:
+            self.loose -= {x.value for x in durable.checkpoints if isinstance(x.value, str)}
         if self.is_interrupted and self.leases == self.changes_at:
             self.has_changed = True
 
@@ -180,8 +186,10 @@ class Interpreter:
             await self._do(name, effect)
 
     async def _enqueue(self, _node, name, effect, *_):
+        self.world.loose.add(effect)
         await notify.aenqueue(self.world.number, effect)
         await self.run.checkpoint(name, str, effect)
+        self.world.loose.discard(effect)
 
     async def _child(self, _node, name, effect, *_):
         await self.run.call(name, notify.step(self.world.number, effect))
@@ -308,6 +316,8 @@ def _outcome(world, model, view):
     if view.state == "dead":
         return f"it is dead: {view.attempts[-1].message}"
     surplus = _effects(world) - _effects(model)
+    if world.way == "live" and world.has_changed and world.crashes:
+        surplus -= Counter(world.loose - set(_effects(model)))
     missing = _effects(model) - _effects(world)
     if not view.parked:
         return (

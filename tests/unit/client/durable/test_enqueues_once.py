@@ -21,6 +21,8 @@ from timeball.client import (
 from timeball.client.handlers import enqueue_log
 from timeball.client.testing import VirtualCluster
 
+MINUTE = HOUR / 60
+
 
 @task
 async def mail(to: str) -> None:
@@ -75,6 +77,43 @@ async def test_workers_that_die_just_after_an_enqueue_make_one_job(way, place):
         await run.sleep("pause", HOUR)
 
     assert await mails_of(body) == ["ann", "ann"]
+
+
+@pytest.mark.parametrize("then", ["wait", "fail", "blocking wait"])
+async def test_a_lost_enqueue_makes_one_job_if_the_next_attempt_ends_before_it(then):
+    """So it is if another branch gets a semaphore first."""
+    leases = []
+
+    async def body(run):
+        leases.append(None)
+        await run.checkpoint("begin", int)
+        if len(leases) == 2 and then == "fail":
+            raise ConnectionError
+        if len(leases) > 1 and then == "blocking wait":
+            await asyncio.to_thread(run.sync.sleep, "turn", MINUTE)
+        elif len(leases) > 1:
+            await run.sleep("turn", MINUTE)
+        await mail.aenqueue("ann")
+        if len(leases) == 1:
+            die_in(1)
+
+    assert await mails_of(body) == ["ann"]
+
+
+async def test_a_poll_goes_on_reminding_after_a_crash():
+    leases = []
+
+    async def body(run):
+        leases.append(None)
+        await run.checkpoint("begin", int)
+        if len(leases) == 1:
+            die_in(1)
+        await run.sleep("pause", MINUTE)
+        if len(leases) <= 5:
+            await mail.aenqueue("ann")
+            raise Snooze(delay_ms=5_000)
+
+    assert await mails_of(body) == ["ann"] * 3
 
 
 async def test_a_crash_loses_no_enqueue_that_equals_a_logged_one():
