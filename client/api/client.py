@@ -273,6 +273,8 @@ class Client(
 
     async def _create_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:
         """Send one job, alone or in a request that it shares with concurrent calls."""
+        if request_id is not None and self.drops_request_ids and job.idempotency_key is None:
+            job = msgspec.structs.replace(job, idempotency_key=f"request:{request_id}")
         if job.idempotency_key is not None:
             job = ignoring_headers(job)  # a repeat has another trace, and is still a duplicate
         body = encode_request(job)  # first, so that a bad value fails only its own call

@@ -61,6 +61,7 @@ class AtCommit(Writer):
     Without `after_commit` it only reads. `key` is as for a `Writer`.
     """
 
+    drops_request_ids = False
     send_many: SendMany
     """Creates the jobs of one batch. A refusal is a job's result."""
 
@@ -91,6 +92,7 @@ class AtCommit(Writer):
             what = job_row(body).name
             name, body = _tagged_job(body, request_id, self._key)
             provisional = JobCreated("created", name, name)
+        self._note_keys(name, body)
 
         async def send() -> None:
             client = self._target.stepped
@@ -108,6 +110,8 @@ class AtCommit(Writer):
         bodies = [bytes(each) for each in msgspec.msgpack.decode(encoded, type=list[msgspec.Raw])]
         tasks = [job_row(body).name for body in bodies]
         tagged = dict(_tagged_job(body) for body in bodies)
+        for name, body in tagged.items():
+            self._note_keys(name, body)
 
         async def send() -> None:
             direct = SyncClient(transport=_WithoutMiddleware(self._target.stepped))
@@ -123,6 +127,7 @@ class AtCommit(Writer):
         body = encode_request(message)
         what = message_row(body).name
         name = _UNTAGGED_PREFIX + _new_key()
+        self.undecided.add(name)
 
         async def send() -> None:
             client = self._target.stepped

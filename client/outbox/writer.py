@@ -26,6 +26,7 @@ from timeball.client.definitions.times import duration_ms
 from timeball.client.messages import JobCreated, JobsCreated, MessageSent, WorkflowCreated
 from timeball.client.outbox import table
 from timeball.client.outbox.adapters.base import Borrowed, Database
+from timeball.client.outbox.errors import NotCommitted
 from timeball.client.outbox.own_rows import send_at_commit
 from timeball.client.outbox.relay import name_suffix
 from timeball.client.outbox.sender import log
@@ -77,6 +78,35 @@ class _Batch(msgspec.Struct):
     jobs: list[msgspec.Raw]
 
 
+class _Keys(msgspec.Struct):
+    """The fields by which a job or a workflow may end up as an existing one."""
+
+    idempotency_key: Any = None
+    debounce: Any = None
+
+
+class _Undecided(str):
+    """A status that can be logged, but not used to tell a new job from a duplicate."""
+
+    __slots__ = ()
+    __hash__ = str.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        if other in ("created", "duplicate"):
+            raise NotCommitted(
+                "in a transaction, a call with a key cannot tell yet whether it is a duplicate. "
+                "Without an outbox, read its status after atomic(); with one, read that of "
+                "Outbox.created(job.id) after the commit"
+            )
+        return str.__eq__(self, other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+
+PENDING: Any = _Undecided("pending")
+
+
 class Writer(Forwarder):
     """Writes to `connection`. Its handles look for their rows in `databases`, or else there.
 
@@ -84,6 +114,7 @@ class Writer(Forwarder):
     """
 
     forwarded: Sequence[str] = tuple(name for name, each in facts.FACTS.items() if each.of_handle)
+    drops_request_ids = True
 
     def __init__(
         self, connection: Borrowed | None, databases: Sequence[Database], key: str = ""
@@ -98,6 +129,8 @@ class Writer(Forwarder):
         else:
             self._middleware = self._current._middleware
         self._ids: dict[str, str] = {}
+        self.undecided: set[str] = set()
+        """The provisional ids of the calls that may be duplicates."""
         self.methods = {}
 
     def client(self) -> Client:
@@ -117,6 +150,7 @@ class Writer(Forwarder):
         # A rollback may undo this client's writes. So a durable task's replay does not skip them,
         # and large values stay in the row instead of going to the object store.
         client.is_transactional = True
+        client.drops_request_ids = self.drops_request_ids
         client._forward({name: partial(read, name) for name in self.forwarded})
         client._forward({**client._forwarded, "load": partial(_load, client._is_blocking)})
 
@@ -130,13 +164,16 @@ class Writer(Forwarder):
     async def _respond(self, path: str, body: bytes, /) -> object:
         if path == "/v1/workflows":
             [name] = await self._write([workflow_row(body)])
+            self._note_keys(name, body)
             return WorkflowCreated("created", name)
         if path == "/v1/jobs":
             row = job_row(body)
             [name] = await self._write([row._replace(key=self._key or row.key)])
+            self._note_keys(name, body)
             return JobCreated("created", name, name)
         if path == "/v1/messages":
             [name] = await self._write([message_row(body)])
+            self.undecided.add(name)
             job = JobCreated("created", name, name)
             return MessageSent(
                 execution_id=name, message_id="", duplicate=False, applied_index=0, job=job
@@ -145,7 +182,13 @@ class Writer(Forwarder):
             raise TypeError("this client only writes to an outbox: use current_client()")
         jobs = msgspec.msgpack.decode(body, type=_Batch).jobs
         names = await self._write([job_row(bytes(job)) for job in jobs])
+        for name, each in zip(names, jobs, strict=True):
+            self._note_keys(name, each)
         return JobsCreated([JobCreated("created", name, name) for name in names], 0)
+
+    def _note_keys(self, name: str, body: bytes | msgspec.Raw) -> None:
+        if msgspec.msgpack.decode(body, type=_Keys) != _Keys():
+            self.undecided.add(name)
 
     async def _write(self, rows: Sequence[table.NewRow]) -> list[str]:
         connection = self._connection
@@ -220,6 +263,13 @@ class LateWriter(Writer):
         write = super()._write
         await self._after_commit(lambda: run_sync(write(rows)))
         return [ID_PREFIX + row.key for row in rows]
+
+
+def is_undecided(client: object, given: str) -> bool:
+    """Return whether a provisional id that this client has returned may be of a duplicate."""
+    route = getattr(getattr(client, "stepped", client), "_own", None)
+    transport = route and route.transport
+    return isinstance(transport, Writer) and given in transport.undecided
 
 
 async def remembered_id(given: str, resolve: Callable[[], Awaitable[str]]) -> str:

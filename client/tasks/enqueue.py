@@ -355,7 +355,7 @@ def _send_or_start(task: Any, client: Any, *, key: str, args: Any, message: _Mes
             message.topic,
             message.value,
             aliases=task.aliases,  # the key's job may be from before a rename of the task
-            message_id=message.message_id,
+            message_id=message.message_id or task.options.get("request_id"),
             value_type=message.value_type,
         )
 

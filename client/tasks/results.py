@@ -56,11 +56,13 @@ from timeball.client.messages.durations import either
 from timeball.client.messages.hints import explain_attribute
 from timeball.client.outbox.destination import (
     COMMIT_PREFIX,
+    PENDING,
     PROVISIONAL_PREFIXES,
     RowPending,
     RowRefused,
     Unsent,
     check_storable,
+    is_undecided,
     reading_client,
     wait_limit,
     when_created,
@@ -200,6 +202,19 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
     if not TYPE_CHECKING:
         __getattr__ = explain_attribute
 
+        @property
+        def status(self):
+            """The field keeps "created", so that the handle can be encoded and decoded."""
+            status = JobCreated.status.__get__(self)
+            is_provisional = self.execution_id.startswith(PROVISIONAL_PREFIXES)
+            if is_provisional and is_undecided(vars(self).get("client"), self.execution_id):
+                return PENDING
+            return status
+
+        @status.setter
+        def status(self, value):
+            JobCreated.status.__set__(self, value)
+
     @classmethod
     def of(cls, created: JobCreated, read: Callable[..., Any], client: Any = None) -> Self:
         job = cls(*astuple(created))
@@ -230,7 +245,7 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
         return not self == other  # the struct's own `!=` would compare the fields
 
     def __repr__(self) -> str:
-        return repr(JobCreated(*astuple(self)))
+        return repr(JobCreated(self.status, *astuple(self)[1:]))
 
     def __reduce__(self) -> tuple[Any, ...]:
         return JobCreated, astuple(self)  # a client cannot be pickled

@@ -78,6 +78,8 @@ class _Run:
     _client: Any = field(default=None, repr=False, compare=False)
 
     def __post_init__(self) -> None:
+        if destination.is_undecided(self._client, self.workflow_id):
+            vars(self)["status"] = destination.PENDING
         if self.workflow_id.startswith(destination.COMMIT_PREFIX):
             destination.when_created(self._client, self.workflow_id, self._become)
 

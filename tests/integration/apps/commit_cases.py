@@ -292,6 +292,7 @@ class Committing(Case):
                 lost = confirm.enqueue("lost")
             with atomic():
                 job, repeat, run = confirm.enqueue("bob"), keyed.enqueue("ann"), flow("a").enqueue()
+                assert (job.status, repeat.status) == ("created", "pending")
             assert cluster.client().job(job.id).payload["args"] == {"name": "bob"}
             assert (repeat.status, repeat.id) == ("duplicate", first.id)
             assert cluster.client().workflow(run.id).name == "flow"

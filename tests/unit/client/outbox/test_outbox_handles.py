@@ -1,11 +1,13 @@
 """The id of a job in an outbox is valid from the commit on."""
 
+import json
 from datetime import timedelta
 
+import msgspec
 import pytest
 
 from timeball import NotFound, Workflow
-from timeball.client import Ending, RowRefused, Worker, current_execution
+from timeball.client import Ending, JobCreated, RowRefused, Worker, current_execution
 from timeball.client.outbox import table, waiting, writer
 
 
@@ -152,3 +154,37 @@ def test_a_waiting_run_outlasts_the_row_of_a_job_that_it_has_read(shop):
     job.send_message("go")
     with shop.cluster.working(lambda client: Worker(client, tasks=shop.app)):
         assert job.result(wait=timedelta(seconds=5)) == [7, "succeeded", False]
+
+
+def test_call_with_a_key_does_not_claim_to_have_created_a_job(shop):
+    keyed = shop.send.with_options(idempotency_key="7")
+    flow = Workflow(shop.send.step(1)).using(shop.connection)
+    keyed.enqueue(7)
+    with shop.connection:
+        job = keyed.using(shop.connection).enqueue(7)
+        plain, of_batch = shop.send.using(shop.connection).enqueue_many([(1,), keyed.prepare(7)])
+        run = flow.enqueue(idempotency_key="flow")
+        assert (plain.status, flow.enqueue().status) == ("created", "created")
+    for handle in (job, of_batch, run):
+        assert (handle.status, json.dumps(handle.status)) == ("pending", '"pending"')
+        assert handle.status != "refused"
+        with pytest.raises(NotFound, match="cannot tell yet"):
+            _ = handle.status == "duplicate"
+    assert msgspec.json.decode(msgspec.json.encode(job), type=JobCreated).execution_id == job.id
+    assert shop.outbox.created(job.id).status == "duplicate"
+
+
+def test_repeat_with_a_request_id_creates_no_second_job(shop):
+    for number in (1, 2, 1):
+        shop.commit(number, request_id=f"request-{number}")
+    shop.commit(3, request_id="first", idempotency_key="3")
+    shop.commit(3, request_id="second", idempotency_key="3")
+    shop.outbox.relay()
+    assert (shop.numbers(), shop.outbox.status().refused) == ([1, 2, 3], 0)
+
+
+def test_repeated_send_or_start_with_a_request_id_sends_one_message(shop):
+    for _ in range(2):
+        job = shop.send.with_options(request_id="r").send_or_start("key", "topic", args=(1,))
+    assert job.status == "duplicate"
+    assert len(list(shop.client.unread_messages(job.id))) == 1
