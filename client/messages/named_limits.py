@@ -79,6 +79,8 @@ class LimitView(Answer, frozen=True, kw_only=True):
     """Of a key with a rate: how much of it is taken."""
     warnings: tuple[str, ...] = ()
     """In the response to a change: why it may not have the intended effect."""
+    version: str = ""
+    """For `If-Match`. It changes with the allowance, the pause and the hold."""
 
 
 class LimitList(Answer, frozen=True):

@@ -99,6 +99,27 @@ class WorkflowChanged(Answer, frozen=True, omit_defaults=True):
     """Names the dead steps and children that are no longer stored, and so start from the top."""
 
 
+class StepNames(Answer, frozen=True):
+    """A number of steps, and the names of the first 50."""
+
+    count: int
+    names: list[str]
+
+
+class RetryPreview(Answer, frozen=True, kw_only=True):
+    """The steps that a retry of a workflow would run, if their conditions are met."""
+
+    retries: int
+    """For `If-Match`: how often the workflow has been retried."""
+    repeated: StepNames
+    """They have succeeded, but follow a step that has not."""
+    restarted: StepNames
+    """They get a new job, so a durable one loses its checkpoints."""
+    retried: StepNames
+    """They have failed. A durable one resumes, if it is still stored."""
+    unstarted: StepNames
+
+
 class StepView(Answer, frozen=True, omit_defaults=True, kw_only=True):
     """One step. It has a job and an execution from the moment that it stops waiting."""
 

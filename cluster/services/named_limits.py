@@ -21,6 +21,7 @@ from timeball.cluster.state.schema.named_limits import (
     LimitUse,
     Override,
 )
+from timeball.cluster.wire.ids import version_of
 from timeball.cluster.wire.timestamps import render_optional
 
 _REASONS = {
@@ -66,6 +67,7 @@ def limit_view(services: Services, name: str, key: str | None, waiting: int | No
         held_until_ms = usage.held_until_ms
         running = usage.leased
         used = None if allowance.rate_limit is None else usage.used
+    held_until_at = render_optional(held_until_ms if held_until_ms > now_ms else 0)
     return LimitView(
         name=name,
         key=key,
@@ -75,10 +77,11 @@ def limit_view(services: Services, name: str, key: str | None, waiting: int | No
         overridden=overridden_settings(override) if has_base else (),
         declared_by=known.app or None,
         paused=paused,
-        held_until_at=render_optional(held_until_ms if held_until_ms > now_ms else 0),
+        held_until_at=held_until_at,
         running=running,
         waiting=waiting,
         used=used,
+        version=version_of(allowance, override, paused, held_until_at),
     )
 
 

@@ -171,6 +171,8 @@ class Services:
     """Those in progress, with the prefixes of their stored values; see `calls.store_barrier`."""
     dead_letter_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Allows one replay or purge at a time (see `letter_records.exclusive_letters`)."""
+    condition_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Allows one conditional write at a time (see `writes.conditions`)."""
     backfill_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Allows one backfill at a time, so that each finds the executions of those before it."""
     membership_lock: asyncio.Lock = field(default_factory=asyncio.Lock)

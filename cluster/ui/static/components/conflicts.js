@@ -1,10 +1,36 @@
 /** What a dialog carries over a conflict: the facts that it showed, and the user's input. */
 
+import { duration, words } from "../lib/format.js";
 import { html } from "../lib/html.js";
+import { toJson } from "../lib/json.js";
 import { notice } from "./layout.js";
 
 /** @typedef {Record<string, string | number | null | undefined>} Facts Values by their labels. */
 /** @typedef {{name: string, value: string, checked: boolean}} Input */
+
+/**
+ * Turns settings such as `{interval_ms: 60000}` into `{Interval: "1 min"}`.
+ * @param {object} settings
+ * @returns {Facts}
+ */
+export function factsOf(settings) {
+  const facts = Object.entries(settings).map(([name, value]) => {
+    const label = words(name.replace(/_ms$/, ""));
+    return [label[0].toUpperCase() + label.slice(1), textOf(name, value)];
+  });
+  return Object.fromEntries(facts);
+}
+
+/**
+ * @param {string} name
+ * @param {any} value
+ */
+function textOf(name, value) {
+  if (value == null || value.length === 0) return null;
+  if (name.endsWith("_ms")) return duration(value);
+  if (typeof value === "boolean") return value ? "yes" : "no";
+  return typeof value === "object" ? toJson(value) : String(value);
+}
 
 /**
  * An amount means nothing without its unit, so both count as one field.
@@ -47,9 +73,10 @@ export async function enter(form, input) {
  * @param {Facts} after
  */
 export function conflictNotice(before, after) {
-  const shown = (/** @type {Facts[string]} */ value) => String(value ?? "") || "none";
+  const shown = (/** @type {Facts[string]} */ value) =>
+    String(value ?? "").replace(/(?<=^.{200}).+/s, "…") || "none";
   const labels = Object.keys({ ...before, ...after });
-  const changed = labels.filter((label) => shown(before[label]) !== shown(after[label]));
+  const changed = labels.filter((label) => (before[label] ?? "") !== (after[label] ?? ""));
   return notice(
     "bad",
     html`<strong>This has changed meanwhile, so nothing was done.</strong>

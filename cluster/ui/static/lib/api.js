@@ -274,10 +274,11 @@ export function newId() {
 
 /**
  * The condition of a write that must find what the user saw. The node responds with 412 otherwise.
- * @param {string | number} version
+ * @param {string | number | undefined} version A leader of release 0.24 gives none for a limit.
+ * @returns {Record<string, string>}
  */
 export function ifMatch(version) {
-  return { "If-Match": `"${version}"` };
+  return version === undefined ? {} : { "If-Match": `"${version}"` };
 }
 
 /**

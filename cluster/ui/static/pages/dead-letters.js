@@ -1,23 +1,25 @@
 /** Dead letters, grouped by queue, task and error type, to retry or purge in bulk. */
 
-import { dialogButton, formDialog, showDialog, toast } from "../components/actions.js";
+import { caveat, dialogButton, formDialog, showDialog } from "../components/actions.js";
 import { nameField } from "../components/completion.js";
 import { field, filterForm } from "../components/forms.js";
 import { empty, historyNotice, loaded, PageHeader } from "../components/layout.js";
 import { table } from "../components/table.js";
 import { ago, taskName } from "../components/values.js";
-import { get, messageOf, path, send } from "../lib/api.js";
+import { get, getCurrent, getFullPage, send } from "../lib/api.js";
 import { count, plural } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { usePoll } from "../lib/polling.js";
 import { href } from "../lib/router.js";
 import { can, canSomewhere } from "../lib/session.js";
 import { Store, useStore } from "../lib/store.js";
-import { now, toMs } from "../lib/time.js";
+import { toMs } from "../lib/time.js";
 import { LatestExecutions } from "./executions/results.js";
+import { retryAllDialog } from "./workflows/retry.js";
 
 /** @typedef {{queue?: string, task?: string, error_type?: string, died_before?: number}} Selection */
 
+const IDS_PER_REQUEST = 500;
 const ACTIONS = {
   Retry: {
     route: "replay",
@@ -45,7 +47,7 @@ export function DeadLettersPage({ query: { queue, task, error_type } }) {
   const total = polled.data?.total;
   return html`
     <${PageHeader} title="Dead letters" subtitle=${total ? `${plural(total, "execution")} failed for good` : null}>
-      ${Boolean(total) && verbsIn(queue).map((verb) => html`<button type="button" onClick=${() => confirmAll(verb, filter)}>${verb} all</button>`)}
+      ${Boolean(total) && verbsIn(queue).map((verb) => dialogButton(`${verb} all`, "", () => allDialog(verb, filter)))}
     <//>
     ${filterForm([nameField("Task", "task", task, "tasks"), nameField("Queue", "queue", queue, "queues"), field("Error type", "error_type", error_type)])}
     ${historyNotice(polled.data?.history)}
@@ -61,7 +63,7 @@ function noGroups(filter) {
 }
 
 /** @param {Api.DeadGroups} list */
-function groupTable({ groups, total }) {
+function groupTable({ groups, total, history }) {
   const filterOf = (/** @type {Api.DeadGroup} */ { queue, task, error_type }) => ({
     queue,
     task,
@@ -77,6 +79,7 @@ function groupTable({ groups, total }) {
           verb,
           { ...filterOf(group), died_before: toMs(group.last_died_at) + 1 },
           group.count,
+          history,
         ),
       ),
     );
@@ -111,46 +114,67 @@ function groupTable({ groups, total }) {
 }
 
 /**
- * Counts the dead letters up to this moment, and asks for confirmation.
+ * Counts the dead letters up to the latest. Its time is the cluster's, unlike this computer's clock.
  * @param {keyof typeof ACTIONS} verb
  * @param {Selection} filter
  */
-function confirmAll(verb, filter) {
-  const selection = { ...filter, died_before: Math.round(now()) };
-  get("v1/dead/groups", { ...selection, limit: 1 }).then(
-    (/** @type {Api.DeadGroups} */ { total }) => showDialog(bulkDialog(verb, selection, total)),
-    (error) => toast(messageOf(error), "bad"),
-  );
+async function allDialog(verb, filter) {
+  /** @type {Api.ExecutionList} */
+  const {
+    executions: [latest],
+  } = await getFullPage("v1/dead", "executions", { ...filter, limit: 1, consistency: "strong" });
+  if (!latest?.finished_at) throw new Error("These dead letters are gone.");
+  const selection = { ...filter, died_before: toMs(latest.finished_at) + 1 };
+  /** @type {Api.DeadGroups} */
+  const { total, history } = await getCurrent("v1/dead/groups", { ...selection, limit: 1 });
+  return bulkDialog(verb, selection, total, history);
 }
 
 /**
  * @param {keyof typeof ACTIONS} verb
  * @param {Selection} selection
  * @param {number} total
+ * @param {Api.HistoryStatus} history
  */
-function bulkDialog(verb, selection, total) {
+function bulkDialog(verb, selection, total, history) {
   const { route, done, effect } = ACTIONS[verb];
   const moved = new Store(0);
   const amount = plural(total, "dead letter");
+  // After a failure, a second submit goes on from here.
+  let matched = 0;
+  let cursor = /** @type {string | null | undefined} */ (undefined);
+  const deferred = /** @type {string[]} */ ([]);
   async function submit() {
-    let refused = 0;
-    /** @type {string | null} */
-    let cursor = null;
-    do {
+    // Pages go from new to old, but the newest payload of a debounce key must run last.
+    const prefer = { Prefer: "debounced=deferred" };
+    while (cursor !== null) {
       /** @type {Api.DeadMoved} */
-      const page = await send("POST", `v1/dead/${route}-matching`, { ...selection, cursor });
-      if (page.warnings?.length) toast(page.warnings[0], "bad");
+      const page = await send(
+        "POST",
+        `v1/dead/${route}-matching`,
+        { ...selection, cursor },
+        prefer,
+      );
       moved.set(moved.value + page.moved);
-      refused += page.matched - page.moved;
+      matched += page.matched;
+      deferred.unshift(...(page.deferred ?? []).toReversed());
       cursor = page.cursor;
-    } while (cursor);
+    }
+    while (deferred.length) {
+      const execution_ids = deferred.slice(0, IDS_PER_REQUEST);
+      /** @type {Api.ReplayAnswers} */
+      const { results } = await send("POST", "v1/dead/replay", { execution_ids });
+      moved.set(moved.value + results.filter((one) => one.status === "replayed").length);
+      deferred.splice(0, IDS_PER_REQUEST);
+    }
     const report = `${done} ${plural(moved.value, "dead letter")}.`;
-    if (!refused) return report;
-    const steps = verb === "Retry" ? await workflowsOfSteps(selection) : [];
+    const refused = matched - moved.value;
+    const steps = refused && verb === "Retry" ? await workflowsOfSteps(selection) : [];
+    if (steps.length) showDialog(await retryAllDialog(steps));
     const others = refused - steps.length;
-    if (others > 0) toast(`${report} ${count(others)} could not be: open one to see why.`, "bad");
-    else if (moved.value) toast(report);
-    if (steps.length) showDialog(retryDialog(steps));
+    if (others > 0) return caveat(`${report} ${count(others)} could not be: open one to see why.`);
+    if (matched < total) return caveat(`${report} ${count(total - matched)} were no longer found.`);
+    return moved.value ? report : undefined;
   }
   const scope = Object.entries({
     queue: selection.queue,
@@ -162,6 +186,7 @@ function bulkDialog(verb, selection, total) {
   return formDialog(
     { title: `${verb} ${amount}?`, confirm: `${verb} ${amount}`, danger: verb === "Purge", submit },
     html`<p>These are all dead letters${scope.length > 0 && ` with ${scope.join(", ")}`}. ${effect}</p>
+      ${history.state !== "off" && historyNotice(history)}
       <${Progress} moved=${moved} total=${total} />`,
   );
 }
@@ -188,38 +213,6 @@ async function workflowsOfSteps(selection) {
     cursor = page.cursor;
   } while (cursor);
   return ids;
-}
-
-/** @param {string[]} steps The workflow's id for each dead step. */
-function retryDialog(steps) {
-  const ids = [...new Set(steps)];
-  const amount = plural(ids.length, "workflow");
-  const tried = new Store(0);
-  async function submit() {
-    let retried = 0;
-    const problems = [];
-    for (const id of ids) {
-      try {
-        /** @type {Api.WorkflowChanged} */
-        const { status, warnings } = await send("POST", path`v1/workflows/${id}/retry`);
-        if (warnings?.length) toast(warnings[0], "bad");
-        if (status === "changed") retried += 1;
-        else problems.push(`Workflow ${id} has succeeded.`);
-      } catch (error) {
-        problems.push(messageOf(error));
-      }
-      tried.set(tried.value + 1);
-    }
-    const report = `Retried ${plural(retried, "workflow")}.`;
-    if (!problems.length) return report;
-    toast(`${report} ${count(problems.length)} could not be. ${problems[0]}`, "bad");
-  }
-  return formDialog(
-    { title: `Retry ${amount}?`, confirm: `Retry ${amount}`, submit },
-    html`<p>A step of a workflow cannot be retried alone, which left ${plural(steps.length, "dead letter")}.
-        ${" "}A retry runs all steps of the workflow that did not succeed.</p>
-      <${Progress} moved=${tried} total=${ids.length} />`,
-  );
 }
 
 /** @param {{moved: Store<number>, total: number}} props */

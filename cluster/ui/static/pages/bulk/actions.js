@@ -1,6 +1,6 @@
 /** The running and recent bulk actions, and the page of one. They run on the leader, not here. */
 
-import { actionButton } from "../../components/actions.js";
+import { actionButton, caveat } from "../../components/actions.js";
 import { Card, empty, facts, loaded, notice, PageHeader } from "../../components/layout.js";
 import { reportedProgress } from "../../components/progress.js";
 import { table } from "../../components/table.js";
@@ -44,7 +44,7 @@ function stopButton({ bulk_id: id, state, filter }) {
     const ended = await send("POST", path`v1/bulk/${id}/stop`);
     return ended.state === "stopped"
       ? "Stopped the bulk action."
-      : `It had already ${ended.state}.`;
+      : caveat(`It had already ${ended.state}.`);
   }
   return (
     state === "running" &&

@@ -1,6 +1,6 @@
 /** Erases finished jobs: finds them and their copies, asks for confirmation, and sends their ids. */
 
-import { dialogButton, formDialog } from "../../components/actions.js";
+import { caveat, dialogButton, formDialog } from "../../components/actions.js";
 import { notice } from "../../components/layout.js";
 import { link } from "../../components/values.js";
 import { messageOf, postQuery, send } from "../../lib/api.js";
@@ -156,7 +156,8 @@ function EraseDialog({ title, filter, leaves }) {
     }
     if (leaves) navigate(href("executions"));
     const kept = ids.length - erased.size;
-    return `Erased ${amount(erased)}.${kept ? ` ${count(kept)} are in use again, and were kept.` : ""}`;
+    const report = `Erased ${amount(erased)}.`;
+    return kept ? caveat(`${report} ${count(kept)} are in use again, and were kept.`) : report;
   }
   const ready = found?.done && found.ids.size > 0;
   return formDialog(

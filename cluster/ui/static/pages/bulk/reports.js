@@ -1,6 +1,7 @@
 /** Describes a bulk action, for its confirmation and for its page. */
 
-import { count, words } from "../../lib/format.js";
+import { timestamp } from "../../components/values.js";
+import { count, plural, words } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 
 /** @typedef {Api.BulkKind} Kind */
@@ -31,10 +32,13 @@ export function messageChoice(chosen) {
 
 /** @param {Record<string, unknown>} filter */
 export function filterTags(filter) {
-  return Object.entries(filter).map(
-    ([name, value]) =>
-      html`<span class="tag">${name === "q" ? "search" : words(name)}: <b>${value === "" ? "none" : String(value)}</b></span>`,
-  );
+  return Object.entries(filter).map(([name, value]) => {
+    const ids = name === "q" && /^id:[^\s,]+(,[^\s,]+)+$/.test(String(value));
+    if (ids)
+      return html`<span class="tag"><b>${plural(String(value).split(",").length, "selected row")}</b></span>`;
+    const text = /_(after|before)$/.test(name) ? timestamp(String(value)) : String(value) || "none";
+    return html`<span class="tag">${name === "q" ? "search" : words(name)}: <b>${text}</b></span>`;
+  });
 }
 
 /**

@@ -7,7 +7,7 @@ import { html } from "../../lib/html.js";
 import { downloadLines } from "../../lib/json.js";
 import { usePoll } from "../../lib/polling.js";
 import { hrefWith } from "../../lib/router.js";
-import { dateTime } from "../../lib/time.js";
+import { dateTime, now } from "../../lib/time.js";
 import { useLayoutEffect, useRef, useState } from "../../vendor/preact-hooks.js";
 import { executionTable } from "./results.js";
 import { useSelection } from "./selection.js";
@@ -39,7 +39,7 @@ function joined(page, next) {
 function useSearch(query) {
   /** @typedef {{page: Api.SearchPage, wanted: number, busy: boolean, error?: unknown}} Continued */
   const [continued, setContinued] = useState(/** @type {Continued | null} */ (null));
-  const status = useRef({ continued: false, closed: false }).current;
+  const status = useRef({ continued: false, closed: false, loadedMs: 0 }).current;
   /** @type {(changes: Query) => Promise<Api.SearchPage>} */
   const request = (changes) => get("v1/history/executions", { ...query, ...changes });
   /** @type {import("../../lib/polling.js").Polled<Api.SearchPage>} */
@@ -55,6 +55,7 @@ function useSearch(query) {
    */
   async function extend(page, wanted) {
     status.continued = true;
+    status.loadedMs ||= now();
     let error;
     for (let sent = 0; sent < MAX_REQUESTS && !error && !status.closed; sent++) {
       if (!page.cursor || page.executions.length >= wanted) break;
@@ -83,6 +84,7 @@ function useSearch(query) {
   const { page = first.data, wanted = PAGE_SIZE, busy = false, error } = continued ?? {};
   return {
     polled: continued ? { data: page } : first,
+    frozenMs: status.loadedMs,
     busy,
     error,
     full: (page?.executions.length ?? 0) >= wanted,
@@ -103,8 +105,14 @@ function suggestion({ suggestion: q }) {
 }
 
 /** @param {{title: string, query: Query, help: View, controls: View}} props Its key must change with the query. */
-export function Matches({ title, query, help, controls }) {
-  const { polled, busy, error, full, more } = useSearch(query);
+export function Matches(props) {
+  const [round, setRound] = useState(0);
+  return html`<${Search} key=${round} ...${props} again=${() => setRound(round + 1)} />`;
+}
+
+/** @param {Parameters<typeof Matches>[0] & {again: () => void}} props */
+function Search({ title, query, help, controls, again }) {
+  const { polled, frozenMs, busy, error, full, more } = useSearch(query);
   const page = polled.data;
   const rows = page?.executions ?? [];
   const { checkbox, bar, isEmpty = true } = useSelection(rows);
@@ -125,6 +133,14 @@ export function Matches({ title, query, help, controls }) {
     <button type="button" aria-disabled=${busy} onClick=${more}>${full ? "Show more" : "Continue searching"}</button>
   </div>`;
   return html`
+    ${
+      frozenMs > 0 &&
+      notice(
+        "info",
+        html`<strong>This list no longer updates.</strong> It is from ${dateTime(frozenMs)}.
+          <span class="links"><button type="button" onClick=${again}>Search again</button></span>`,
+      )
+    }
     ${historyNotice(page?.history)}
     ${page?.warnings?.map((warning) => notice("warning", warning))}
     <${Card} title=${title} aside=${aside}>

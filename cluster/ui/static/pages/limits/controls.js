@@ -1,10 +1,14 @@
 /** Pauses, holds and edits a named limit, or one of its keys. */
 
-import { actionButton, dialogButton, formDialog } from "../../components/actions.js";
+import { actionButton, caveat, dialogButton, formDialog } from "../../components/actions.js";
 import { durationField, durationValue, field } from "../../components/forms.js";
-import { path, send } from "../../lib/api.js";
+import { getCurrent, ifMatch, path, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { can } from "../../lib/session.js";
+import { dateTime } from "../../lib/time.js";
+import { rateText } from "../queues/waiting.js";
+
+/** @import {View} from "../../lib/html.js" */
 
 /** @param {Api.LimitView} limit */
 function subjectOf({ name, key }) {
@@ -17,8 +21,25 @@ function subjectOf({ name, key }) {
  * @param {string} outcome
  */
 async function change(limit, update, outcome) {
-  const view = await send("PATCH", path`v1/limits/${limit.name}`, { key: limit.key, ...update });
-  return [`${outcome} ${subjectOf(limit)}.`, ...(view.warnings ?? [])].join(" ");
+  const target = path`v1/limits/${limit.name}`;
+  await send("PATCH", target, { key: limit.key, ...update }, ifMatch(limit.version));
+  const report = `${outcome} ${subjectOf(limit)}.`;
+  if (update.paused !== false || limit.key === null) return report;
+  /** @type {Api.LimitView} */
+  const { paused, held_until_at } = await getCurrent(target);
+  if (!paused && !held_until_at) return report;
+  return caveat(`${report} Its jobs still wait: the whole limit is ${paused ? "paused" : "held"}.`);
+}
+
+/** @param {Api.LimitView} limit */
+function seen({ name, key, max_concurrency, rate_limit, paused, held_until_at }) {
+  const facts = {
+    "Running at once": max_concurrency,
+    "Rate limit": rate_limit && rateText(rate_limit),
+    Paused: paused ? "yes" : "no",
+    "Held until": held_until_at && dateTime(held_until_at),
+  };
+  return { facts, again: () => getCurrent(path`v1/limits/${name}`, { key }).then(editDialog) };
 }
 
 /** @param {Api.LimitView} limit */
@@ -43,9 +64,16 @@ export function limitControls(limit) {
 function holdDialog(limit) {
   /** @param {Record<string, string>} values */
   async function submit(values) {
-    const hold = { key: limit.key, delay_ms: durationValue(values, "delay") ?? 0 };
-    await send("POST", path`v1/limits/${limit.name}/hold`, hold);
-    return `Held ${subjectOf(limit)}.`;
+    const delay_ms = durationValue(values, "delay");
+    if (!delay_ms) throw new Error("Enter how long it starts nothing.");
+    /** @type {Api.LimitView} */
+    const held = await send("POST", path`v1/limits/${limit.name}/hold`, {
+      key: limit.key,
+      delay_ms,
+    });
+    // A longer hold stays, and none lasts more than a month.
+    if (!held.held_until_at) return caveat("The hold is over already.");
+    return `Held ${subjectOf(limit)} until ${dateTime(held.held_until_at)}.`;
   }
   return formDialog(
     { title: `Hold ${subjectOf(limit)}`, confirm: "Hold", submit },
@@ -56,11 +84,12 @@ function holdDialog(limit) {
 /**
  * Sends only the changed values, so that the others still follow the limit or its declaration.
  * @param {Api.LimitView} limit
+ * @returns {View}
  */
 function editDialog(limit) {
   const rate = limit.rate_limit;
   /** @param {Record<string, string>} values */
-  function submit(values) {
+  async function submit(values) {
     const number = (/** @type {string} */ name) => (values[name] ? Number(values[name]) : null);
     const [places, executions, burst] = ["places", "executions", "burst"].map(number);
     const per_ms = durationValue(values, "per") ?? 1_000;
@@ -71,11 +100,12 @@ function editDialog(limit) {
     if (String([executions, per_ms, burst]) !== String(before)) {
       update.rate_limit = executions === null ? null : { executions, per_ms, burst };
     }
+    if (!Object.keys(update).length) return caveat("Nothing was changed.");
     return change(limit, update, "Saved");
   }
   const amount = { type: "number", min: 1, placeholder: "No limit" };
   return formDialog(
-    { title: `Allowance of ${subjectOf(limit)}`, confirm: "Save", submit },
+    { title: `Allowance of ${subjectOf(limit)}`, confirm: "Save", submit, seen: seen(limit) },
     html`${field("Running at once", "places", limit.max_concurrency, amount)}
       <div class="pair">
         ${field("Rate limit", "executions", rate?.executions, amount)}

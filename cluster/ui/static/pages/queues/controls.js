@@ -1,48 +1,83 @@
 /** Pauses, resumes, drains and edits a queue. */
 
-import { actionButton, dialogButton, formDialog } from "../../components/actions.js";
+import { actionButton, caveat, dialogButton, formDialog } from "../../components/actions.js";
 import { durationField, durationValue, field } from "../../components/forms.js";
-import { path, send } from "../../lib/api.js";
+import { getCurrent, ifMatch, path, send } from "../../lib/api.js";
+import { duration } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { can } from "../../lib/session.js";
 import { DAY } from "../../lib/time.js";
+import { rateText } from "./waiting.js";
+
+/** @import {View} from "../../lib/html.js" */
 
 /** @param {Api.QueueDetails} queue */
 export function queueControls(queue) {
   if (!can("operate", queue.name)) return null;
   const { name, state } = queue;
   const subject = `queue ${name}`;
-  const change = (/** @type {string} */ verb, /** @type {string} */ outcome) => async () => {
-    await send("POST", path`v1/queues/${name}/${verb}`);
-    return `Queue ${name} is ${outcome}.`;
-  };
-  const drainDialog = () =>
-    formDialog(
-      {
-        title: `Drain queue ${name}?`,
-        confirm: "Drain",
-        danger: true,
-        submit: change("drain", "draining"),
-      },
-      html`<p>The queue will reject new jobs until you resume it. Existing jobs still run.</p>`,
-    );
   return [
     state === "active"
-      ? actionButton("Pause", subject, change("pause", "paused"))
-      : actionButton("Resume", subject, change("resume", "active")),
+      ? actionButton("Pause", subject, () => change(queue, "pause"))
+      : actionButton("Resume", subject, () => change(queue, "resume")),
     state === "draining"
-      ? actionButton("Pause", subject, change("pause", "paused"))
-      : dialogButton("Drain", subject, drainDialog),
+      ? actionButton("Pause", subject, () => change(queue, "pause"))
+      : dialogButton("Drain", subject, () => drainDialog(queue)),
     can("admin", name) && dialogButton("Edit", subject, () => editDialog(queue)),
     Boolean(queue.overridden?.length) &&
       actionButton("Clear override", subject, async () => {
-        await send("PATCH", path`v1/queues/${name}`, { reset: true });
+        await send("PATCH", path`v1/queues/${name}`, { reset: true }, ifMatch(queue.version));
         return `Queue ${name} has its declared limits again.`;
       }),
   ];
 }
 
-/** @param {Api.QueueDetails} queue */
+/**
+ * @param {Api.QueueDetails} queue
+ * @param {"pause" | "resume" | "drain"} verb
+ */
+async function change({ name, version }, verb) {
+  /** @type {Api.QueueDetails} */
+  const { state } = await send("POST", path`v1/queues/${name}/${verb}`, {}, ifMatch(version));
+  return `Queue ${name} is ${state}.`;
+}
+
+/**
+ * @param {Api.QueueDetails} queue
+ * @param {(queue: Api.QueueDetails) => View} dialog
+ */
+function seen(queue, dialog) {
+  const facts = {
+    State: queue.state,
+    "Running at once": queue.max_concurrency,
+    "Running per concurrency key": queue.max_concurrency_per_key,
+    "Rate limit": queue.rate_limit && rateText(queue.rate_limit),
+    "Keep history for": queue.archive_keep_ms && duration(queue.archive_keep_ms),
+  };
+  return { facts, again: () => getCurrent(path`v1/queues/${queue.name}`).then(dialog) };
+}
+
+/**
+ * @param {Api.QueueDetails} queue
+ * @returns {View}
+ */
+function drainDialog(queue) {
+  return formDialog(
+    {
+      title: `Drain queue ${queue.name}?`,
+      confirm: "Drain",
+      danger: true,
+      submit: () => change(queue, "drain"),
+      seen: seen(queue, drainDialog),
+    },
+    html`<p>The queue will reject new jobs until you resume it. Existing jobs still run.</p>`,
+  );
+}
+
+/**
+ * @param {Api.QueueDetails} queue
+ * @returns {View}
+ */
 function editDialog(queue) {
   const { name, rate_limit: rate } = queue;
   /** @param {Record<string, string>} values */
@@ -62,12 +97,13 @@ function editDialog(queue) {
     if (parts(entered) !== parts(rate)) update.rate_limit = entered;
     const keepMs = durationValue(values, "keep");
     if (keepMs !== (queue.archive_keep_ms ?? null)) update.archive_keep_ms = keepMs;
-    await send("PATCH", path`v1/queues/${name}`, update, { "If-Match": `"${queue.version}"` });
+    if (!Object.keys(update).length) return caveat("Nothing was changed.");
+    await send("PATCH", path`v1/queues/${name}`, update, ifMatch(queue.version));
     return `Saved the limits of queue ${name}.`;
   }
   const limit = { type: "number", min: 1, max: 1_000_000, placeholder: "No limit" };
   return formDialog(
-    { title: `Limits of queue ${name}`, confirm: "Save", submit },
+    { title: `Limits of queue ${name}`, confirm: "Save", submit, seen: seen(queue, editDialog) },
     html`
       ${queue.declared_by && html`<p>A changed limit overrides the declared one until you clear it. No deploy lifts it.</p>`}
       <div class="pair">

@@ -1,6 +1,6 @@
 /** Edits a recurring schedule beside a live preview. */
 
-import { formDialog } from "../../components/actions.js";
+import { caveat, formDialog } from "../../components/actions.js";
 import {
   checkbox,
   choice,
@@ -10,12 +10,13 @@ import {
   formValues,
 } from "../../components/forms.js";
 import { notice } from "../../components/layout.js";
-import { messageOf, path, send } from "../../lib/api.js";
+import { ifMatch, messageOf, path, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { DAY } from "../../lib/time.js";
 import { useCallback, useState } from "../../vendor/preact-hooks.js";
 import { isPutByTask, nameOf, OWNER_TAG } from "./controls.js";
 import { Preview } from "./preview.js";
+import { seenJob } from "./seen.js";
 
 /** @typedef {Api.Cron | Api.Every | Api.Interval | Api.ScheduleUnion} Timetable */
 
@@ -141,22 +142,23 @@ function withoutCalendar(schedule) {
 /**
  * @param {Api.JobView} job
  * @param {Timetable} schedule
+ * @returns {import("../../lib/html.js").View}
  */
 export function editDialog(job, schedule) {
   /** @param {Record<string, string>} values */
   async function submit(values) {
-    const condition = { "If-Match": `"${job.version}"` };
     /** @type {Api.JobChanged} */
     const changed = await send(
       "PATCH",
       path`v1/jobs/${job.job_id}`,
       { schedule: { ...REMOVED, ...withoutCalendar(buildSchedule(values)) } },
-      condition,
+      ifMatch(job.version),
     );
     return changed.status === "unchanged"
-      ? "Nothing was changed."
+      ? caveat("Nothing was changed.")
       : `Saved schedule ${nameOf(job)}.`;
   }
+  const seen = seenJob(job, (current) => editDialog(current, scheduleOf(current)));
   const owner = ownerOf(job);
   const update = isPutByTask(job.tags) ? "put_schedule of its name" : "apply or import of its file";
   const outlook =
@@ -164,7 +166,7 @@ export function editDialog(job, schedule) {
       ? "Your change stays until a deploy changes this schedule's code."
       : `The next ${update} will undo your change.`;
   return formDialog(
-    { title: `Edit schedule ${nameOf(job)}`, confirm: "Save", wide: true, submit },
+    { title: `Edit schedule ${nameOf(job)}`, confirm: "Save", wide: true, submit, seen },
     html`${owner && notice("warning", `This schedule is managed by ${owner}. ${outlook}`)}
       <${Editor} schedule=${schedule} />`,
   );

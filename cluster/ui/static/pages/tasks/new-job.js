@@ -1,6 +1,6 @@
 /** The fields that describe a new job of a task, and the dialog that runs one. */
 
-import { formDialog } from "../../components/actions.js";
+import { caveat, formDialog } from "../../components/actions.js";
 import { field, jsonField } from "../../components/forms.js";
 import { notice } from "../../components/layout.js";
 import { get, messageOf, path, postQuery, send } from "../../lib/api.js";
@@ -277,6 +277,13 @@ export function TaskFields() {
   </div>`;
 }
 
+/** @param {Api.JobCreated} created */
+function createdReport({ status, merged, job_id: id }) {
+  if (merged) return caveat(`No new job: this was merged into debounced job ${id}, which waits.`);
+  if (status === "duplicate") return caveat(`No new job: job ${id} was submitted with this key.`);
+  return "Submitted a new job.";
+}
+
 export function runTaskDialog() {
   const messageId = newMessageId();
   /** @param {Record<string, string>} values */
@@ -297,7 +304,7 @@ export function runTaskDialog() {
       ? await send("POST", path`v1/tasks/${values.task.trim()}/jobs`, callOf(values))
       : await send("POST", "v1/jobs", await jobOf(values));
     navigate(href("executions", created.execution_id));
-    return "Submitted a new job.";
+    return createdReport(created);
   }
   return formDialog(
     { title: "Run a task", confirm: "Submit job", submit },

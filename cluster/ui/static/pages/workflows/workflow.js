@@ -1,6 +1,6 @@
 /** The page of one workflow: its graph, its steps, and the details of the chosen step. */
 
-import { actionButton, dialogButton, formDialog } from "../../components/actions.js";
+import { caveat, dialogButton, formDialog } from "../../components/actions.js";
 import { checkbox } from "../../components/forms.js";
 import { Card, empty, facts, loaded, notice, PageHeader } from "../../components/layout.js";
 import { badge, jsonBlock, link, tags, timestamp } from "../../components/values.js";
@@ -9,8 +9,9 @@ import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { hrefWith } from "../../lib/router.js";
 import { canSteer } from "../../lib/session.js";
-import { Graph, withSuspended } from "./graph.js";
+import { Graph, STEP_STATES, withSuspended } from "./graph.js";
 import { elapsed, progress } from "./list.js";
+import { retryDialog, stepList } from "./retry.js";
 import { Steps } from "./steps.js";
 
 const SHOWN_PARENTS = 10;
@@ -72,27 +73,34 @@ export function WorkflowPage({ id, query: { step, state } }) {
 }
 
 /** @param {Api.WorkflowGraph} workflow */
-function controls({ workflow_id: id, state }) {
-  /** @type {(verb: string, body: object, done: string) => Promise<string>} */
-  const change = async (verb, body, done) => {
-    /** @type {Api.WorkflowChanged} */
-    const { status, warnings = [] } = await send("POST", path`v1/workflows/${id}/${verb}`, body);
-    return status === "changed" ? [done, ...warnings].join(" ") : "There was nothing to do.";
-  };
+function controls(workflow) {
+  const { workflow_id: id, state } = workflow;
   if (state === "succeeded") return null;
-  if (state !== "running")
-    return actionButton("Retry", "workflow", () =>
-      change("retry", {}, "The steps that did not succeed will run again."),
-    );
+  if (state !== "running") return dialogButton("Retry", "workflow", () => retryDialog(id));
+  return dialogButton("Cancel", "workflow", () => cancelDialog(workflow));
+}
+
+/** @param {Api.WorkflowGraph} workflow */
+function cancelDialog({ workflow_id: id, names, states }) {
   /** @param {Record<string, string>} values */
-  const submit = (values) =>
-    change("cancel", { force: "force" in values }, "Cancelled the workflow.");
-  return dialogButton("Cancel", "workflow", () =>
-    formDialog(
-      { title: `Cancel workflow ${id}?`, confirm: "Cancel workflow", danger: true, submit },
-      html`<p>Running steps are asked to stop, and waiting ones do not start. You can retry it later.</p>
-        ${checkbox("Also cancel its clean-up and failure steps", "force")}`,
-    ),
+  async function submit(values) {
+    const body = { force: "force" in values };
+    /** @type {Api.WorkflowChanged} */
+    const { status } = await send("POST", path`v1/workflows/${id}/cancel`, body);
+    return status === "changed"
+      ? "Cancelled the workflow."
+      : caveat("It had already ended, or been cancelled.");
+  }
+  const begun = names.filter((_, step) =>
+    ["running", "suspended"].includes(STEP_STATES[Number(states[step])]),
+  );
+  const cutOff = html`<strong>These steps have begun:</strong> ${stepList(begun)}. Those that are
+    ${" "}cancelled lose their checkpoints: a retry starts them from the beginning.`;
+  return formDialog(
+    { title: `Cancel workflow ${id}?`, confirm: "Cancel workflow", danger: true, submit },
+    html`<p>Running steps are asked to stop, and waiting ones do not start. You can retry it later.</p>
+      ${begun.length > 0 && notice("warning", cutOff)}
+      ${checkbox("Also cancel its clean-up and failure steps", "force")}`,
   );
 }
 

@@ -1,0 +1,94 @@
+"""Writes that name what their sender has seen, on whole nodes in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+
+from support.auth_nodes import ADMIN, AuthNodes
+from support.raft_harness import virtual
+
+
+class Cluster(AuthNodes):
+    async def claim(self, wait_ms=1_000):
+        body = {"queue": "default", "worker": "w", "wait_ms": wait_ms, "max_executions": 100}
+        return (await self.admin("POST", "/v1/claims", body))["executions"]
+
+    async def report(self, verb, lease, **fields):
+        item = {"execution_id": lease["execution_id"], "token": lease["token"], **fields}
+        return await self.admin("POST", f"/v1/executions/{verb}", {"items": [item]})
+
+    async def race(self, method, target, bodies, **headers):
+        """Send requests at once, and return the body of the only one that is accepted."""
+
+        def send(number):
+            request_id = f"{target}{headers}{number}"
+            body = bodies[number]
+            return self.ask(ADMIN, method, target, body, timeball_request_id=request_id, **headers)
+
+        replies = await asyncio.gather(*map(send, range(len(bodies))))
+        [winner] = [number for number, reply in enumerate(replies) if reply.status != 412]
+        assert replies[winner].status < 300, replies[winner]
+        assert (await send(winner)).status < 300, "a repeat does not conflict with its own effect"
+        return bodies[winner]
+
+
+@virtual
+async def test_only_one_of_several_changes_to_the_same_version_of_a_limit_is_accepted():
+    cluster = await Cluster().start()
+    path = "/v1/limits/api"
+    await cluster.admin("PATCH", path, {"max_concurrency": 1})
+    for key in (None, "acme"):
+        target = f"{path}?key={key}" if key else path
+        seen = await cluster.admin("GET", target)
+        bodies = [{"key": key, "max_concurrency": places} for places in (11, 12, 13)]
+        won = await cluster.race("PATCH", path, bodies, if_match=f'"{seen["version"]}"')
+        assert (await cluster.admin("GET", target))["max_concurrency"] == won["max_concurrency"]
+        await cluster.admin("PATCH", path, {"max_concurrency": 1})
+
+
+@virtual
+async def test_retry_preview_lists_exactly_the_steps_that_a_retry_reopens():
+    cluster = await Cluster().start()
+    kinds = set()
+    for seed in range(25):
+        draw = random.Random(seed)
+        steps = {}
+        for name in "abcdef":
+            after = [parent for parent in steps if draw.random() < 0.3]
+            when = draw.choice(["success", "always", "failure"]) if after else "success"
+            steps[name] = {"after": after, "when": when}
+        created = await cluster.admin("POST", "/v1/workflows", {"steps": steps})
+        path = f"/v1/workflows/{created['workflow_id']}"
+        cancelled = []
+        while leases := await cluster.claim(wait_ms=10):
+            for lease in leases:
+                chance = draw.random()
+                if chance < 0.25:
+                    await cluster.report("fail", lease, non_retryable=True)
+                elif chance < 0.35:
+                    await cluster.admin("POST", f"/v1/executions/{lease['execution_id']}/cancel")
+                    await cluster.report("fail", lease)
+                    cancelled.append(lease["step"]["name"])
+                elif chance < 0.5:
+                    await cluster.report("complete", lease, steps={"x": {}, "y": {"after": ["x"]}})
+                else:
+                    await cluster.report("complete", lease)
+        before = (await cluster.admin("GET", path))["steps"]
+        preview = await cluster.admin("GET", f"{path}/retry")
+        listed = {kind: set(of["names"]) for kind, of in preview.items() if kind != "retries"}
+        kinds |= {kind for kind, names in listed.items() if names}
+        if not any(listed.values()):
+            assert (await cluster.admin("POST", f"{path}/retry"))["status"] == "unchanged"
+            continue
+        await cluster.race("POST", f"{path}/retry", [{}, {}], if_match='"0"')
+        after = (await cluster.admin("GET", path))["steps"]
+        reopened = {name for name in before if after.get(name) != before[name]}
+        assert reopened == set().union(*listed.values()), seed
+        assert listed["repeated"] == {x for x in reopened if before[x]["state"] == "succeeded"}
+        job_ids = {name: step.get("job_id") for name, step in after.items()}
+        same_job = {x for x in reopened if job_ids.get(x) and job_ids[x] == before[x].get("job_id")}
+        assert listed["retried"] == same_job, seed
+        assert set(cancelled) <= listed["restarted"]
+        await cluster.admin("POST", f"{path}/cancel", {"force": True})
+    assert len(kinds) == 4
