@@ -134,6 +134,8 @@ class NotificationRuleView(Answer, frozen=True, kw_only=True):
     unreported: int
     subjects: tuple[str, ...]
     last_notification: NotificationDelivery | None
+    version: str = ""
+    """For `If-Match`. It changes with the definition that is shown here."""
 
 
 class NotificationRuleList(Answer, frozen=True):

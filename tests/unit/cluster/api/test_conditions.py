@@ -92,3 +92,43 @@ async def test_retry_preview_lists_exactly_the_steps_that_a_retry_reopens():
         assert set(cancelled) <= listed["restarted"]
         await cluster.admin("POST", f"{path}/cancel", {"force": True})
     assert len(kinds) == 4
+
+
+@virtual
+async def test_pause_or_resume_of_a_schedule_does_not_undo_a_pause_that_was_not_seen():
+    cluster = await Cluster().start()
+    every = {"schedule": {"type": "every", "interval_ms": 60_000}}
+    path = f"/v1/jobs/{(await cluster.admin('POST', '/v1/jobs', every))['job_id']}"
+
+    async def pause():
+        return (await cluster.admin("GET", path))["timetable"]["paused"]
+
+    bodies = [{"reason": "a"}, {"reason": "b", "for_ms": 3_600_000}, {"reason": "c"}]
+    won = await cluster.race("POST", f"{path}/pause", bodies, if_none_match="*")
+    assert (await pause())["reason"] == won["reason"]
+    seen = {"paused_since": (await pause())["since_at"]}
+    await cluster.race("POST", f"{path}/resume", [seen, seen])
+    await asyncio.sleep(1)
+    await cluster.admin("POST", f"{path}/pause", {"reason": "again"})
+    assert (await cluster.ask(ADMIN, "POST", f"{path}/resume", seen)).status == 412
+    assert (await pause())["reason"] == "again"
+
+
+@virtual
+async def test_rule_is_created_replaced_or_deleted_only_as_it_was_seen():
+    cluster = await Cluster().start()
+    path = "/v1/notification-rules/ops"
+    rules = [{"condition": {"kind": "job_died"}, "job": {"task": task}} for task in "abcde"]
+
+    async def listed():
+        return (await cluster.admin("GET", "/v1/notification-rules"))["rules"][0]
+
+    await cluster.race("PUT", path, rules[:2], if_none_match="*")
+    old = f'"{(await listed())["version"]}"'
+    won = await cluster.race("PUT", path, rules[2:], if_match=old)
+    assert (await listed())["job"]["task"] == won["job"]["task"]
+    assert (await cluster.ask(ADMIN, "DELETE", path, if_match=old)).status == 412
+    current = f'"{(await listed())["version"]}"'
+    await cluster.admin("POST", f"{path}/test")
+    await cluster.race("DELETE", path, [None, None], if_match=current)
+    assert (await cluster.ask(ADMIN, "PUT", path, rules[0], if_match=current)).status == 412
