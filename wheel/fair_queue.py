@@ -93,6 +93,20 @@ class _Reader:
         return has_task and self.offered.issuperset(needs.requires)
 
 
+class OpenTurn(Generic[T]):
+    """An item that `FairQueue.begin_turn` has removed, and whose key has not lost its turn yet."""
+
+    def __init__(
+        self, item: T, position: TurnPosition, level: int, holders: list[TurnHolder]
+    ) -> None:
+        self.item: Final = item
+        self.position: Final = position
+        self.level: Final = level
+        self.holders: Final = holders
+        self.passed: DueEntry | None = None
+        """The item of the other round that earns a pass."""
+
+
 class FairQueue(Generic[T]):
     """Due items, each with a key, a priority, and the tags and task that a claim must have.
 
@@ -222,17 +236,8 @@ class FairQueue(Generic[T]):
 
     # Taking.
 
-    def take(
-        self,
-        limit: int,
-        offered: frozenset[str] = NOTHING,
-        tasks: Tasks = None,
-        turns: list[TurnPosition] | None = None,
-    ) -> list[T]:
-        """Remove and return the next items for a claim, at most `limit`.
-
-        A caller that may make some of them wait passes `turns`, which gets the turn of each.
-        """
+    def take(self, limit: int, offered: frozenset[str] = NOTHING, tasks: Tasks = None) -> list[T]:
+        """Remove and return the next items for a claim, at most `limit`."""
         assert limit >= 0
         views = self._reader(offered, tasks).views
         taken: list[T] = []
@@ -241,20 +246,41 @@ class FairQueue(Generic[T]):
             count = limit - len(taken)
             has_keys = level % 2 == 1
             if has_keys and level - 1 in views:
-                level = self._choose_round(level, views[level], views[level - 1])
+                level, passed = self._choose_round(level, views[level], views[level - 1])
                 count = 1
-            if turns is not None:
-                # A run of several items would skip the turns in between, so they go one by one.
-                turn = views[level].turns.first()
-                turns.append((turn.due_ms, turn.sequence, turn.number))
-                count = 1
+                if passed is not None:
+                    passed.passes += 1
             self._serve(level, views[level], count, taken)
         return taken
+
+    def begin_turn(self, offered: frozenset[str], tasks: Tasks) -> OpenTurn[T] | None:
+        """Remove the next item, for a caller that may have to make it wait elsewhere.
+
+        If the item is used, call `end_turn` before any other change. If not, its key goes again.
+        """
+        views = self._reader(offered, tasks).views
+        if not views:
+            return None
+        level = max(views)
+        passed: DueEntry | None = None
+        if level % 2 == 1 and level - 1 in views:
+            level, passed = self._choose_round(level, views[level], views[level - 1])
+        first = views[level].turns.first()
+        position = (first.due_ms, first.sequence, first.number)
+        holders = self._rotations[level].holders_in(views[level], first.owner)
+        turn = OpenTurn(self._remove(_first_of(holders)), position, level, holders)
+        turn.passed = passed
+        return turn
+
+    def end_turn(self, turn: OpenTurn[T]) -> None:
+        """Send the key of an item that was used to the end of its round."""
+        if turn.passed is not None:
+            turn.passed.passes += 1
+        self._note_served(turn.level, turn.holders, 1)
 
     def _serve(self, level: int, view: ShelfView, count: int, taken: list[T]) -> None:
         """Take `count` items from one round, or all that the view has."""
         rotation = self._rotations[level]
-        priority = level // 2
         left = min(count, view.size)
         while left:
             holder: TurnHolder = view.turns.first().owner
@@ -268,17 +294,25 @@ class FairQueue(Generic[T]):
                 run = left
                 taken += [self._remove(holder.first()) for _ in range(run)]
             left -= run
-            if level % 2 == 0:
-                self._keyless_taken[priority] += run
-            # A holder has no turn once its last item is gone.
-            if len(holders) > 1 or holder.turn is not None:
-                rotation.move_turns(holders, self._clock.end(), self._keyless_taken[priority])
+            self._note_served(level, holders, run)
 
-    def _choose_round(self, level: int, keyed: ShelfView, keyless: ShelfView) -> int:
+    def _note_served(self, level: int, holders: list[TurnHolder], count: int) -> None:
+        priority = level // 2
+        if level % 2 == 0:
+            self._keyless_taken[priority] += count
+        # A holder has no turn once its last item is gone.
+        if len(holders) > 1 or holders[0].turn is not None:
+            position = self._clock.end()
+            self._rotations[level].move_turns(holders, position, self._keyless_taken[priority])
+
+    def _choose_round(
+        self, level: int, keyed: ShelfView, keyless: ShelfView
+    ) -> tuple[int, DueEntry | None]:
         """Return `level` if the next key goes, and `level - 1` if the next keyless item does.
 
-        The rounds alternate because the item that was passed more often goes. A flag of the queue
-        would not do: the claims for other tasks could keep flipping it.
+        Also returns the item that earns a pass. The rounds alternate because the item that was
+        passed more often goes. A flag of the queue would not do: the claims for other tasks could
+        keep flipping it.
         """
         turn = keyed.turns.first()
         holder: TurnHolder = turn.owner
@@ -291,12 +325,9 @@ class FairQueue(Generic[T]):
         else:
             key_goes = with_key.passes > without_key.passes
         if key_goes:
-            without_key.passes += 1
-            return level
+            return level, without_key
         # While the share lasts, keyless items may go in a row, so the key earns no pass.
-        if not has_share:
-            with_key.passes += 1
-        return level - 1
+        return level - 1, None if has_share else with_key
 
     # Questions.
 

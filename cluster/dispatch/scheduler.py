@@ -118,6 +118,7 @@ class Scheduler(SchedulerHooks):
             now_ms=self.now_ms,
             on_work_ready=self._on_work_ready,
             has_claim=self._has_claim,
+            has_unlike_workers=self._has_unlike_workers,
             earlier=self._wake_at,
             wake=self._wake_now,
         )
@@ -682,6 +683,9 @@ class Scheduler(SchedulerHooks):
     def _has_claim(self, execution: Execution) -> bool:
         requires, task = self.ready.needs(execution)
         return self.claims.waiters.wants(execution.job.queue, requires, "", task)
+
+    def _has_unlike_workers(self, queue: str) -> bool:
+        return self.workers.count_profiles(queue) > 1
 
     def _wake_at(self, due_ms: int) -> None:
         """Run a tick no later than `due_ms` on the due-time clock."""

@@ -71,6 +71,9 @@ class GateTable:
         key_gate = self.gate(queue.name, key, False) if key and queue is not None else None
         for gate in gates:
             gate.lanes += 1
+            if queue is not None:
+                gate.queue = gate.queue or queue.name
+                gate.is_shared |= gate.queue != queue.name
         if key_gate is not None:
             key_gate.lanes += 1
         # The home is the most specific gate, which the fewest lanes pass: a customer's key rather

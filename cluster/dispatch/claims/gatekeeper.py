@@ -7,7 +7,8 @@ At a named limit the lanes go strictly by rank, so cheap jobs cannot pass a cost
 lane whose turn has come gets a *reservation*: its share is kept until a claim takes its head. That
 lapses, because the worker may be busy or gone. For one lane of a queue at a time, it lasts twice as
 long after each lapse. A lane that has been sent back and forth between gates also gets reservations
-from the more specific ones while it waits.
+from the more specific ones while it waits. A share that is reserved for a busy worker goes to
+another worker that can use it: see `standbys`.
 
 A lane reserves only for its head, so when many shares come free at once, lanes of a lower priority
 reserve the rest. Each further job of the first lane then *displaces* one of them.
@@ -24,7 +25,7 @@ uses that gate. A cost that can never fit waits aside, and blocks no lane.
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Final
 
 from timeball.cluster.dispatch.claims.gate_table import NO_GATES, GateTable, reserve
@@ -37,6 +38,7 @@ from timeball.cluster.dispatch.claims.lanes import (
     QueueLanes,
 )
 from timeball.cluster.dispatch.claims.ready import ReadyWork
+from timeball.cluster.dispatch.claims.standbys import Standbys
 from timeball.cluster.dispatch.claims.wake_lines import WakeLines
 from timeball.cluster.dispatch.leases.tracker import HELD
 from timeball.cluster.state.apply.limit_usage import uses_of
@@ -56,6 +58,8 @@ from timeball.wheel.rotation import TurnPosition
 EARLIER_JOBS: Final = "earlier_jobs"
 """The reason for a wait whose share fits, but is kept for others."""
 RESERVATION_MS: Final = 1_000
+RECHECK_MS: Final = 20
+"""A claim that waits for a reserved head may take another job. Standbys look again after this."""
 _MAX_DOUBLINGS: Final = 12
 _MIN_TRIM_INTERVAL_MS: Final = 100
 _MOVES_BEFORE_RESERVATIONS: Final = 2
@@ -96,6 +100,7 @@ class Gatekeeper:
         ready: ReadyWork,
         key_capacity: Callable[[Execution], int],
         is_awaited: Callable[[Execution], bool],
+        standbys: Standbys,
         now_ms: int,
     ) -> None:
         """`key_capacity` returns how many like an execution its concurrency key allows now, and
@@ -105,6 +110,7 @@ class Gatekeeper:
         self._ready = ready
         self._key_capacity = key_capacity
         self._is_awaited = is_awaited
+        self._standbys = standbys
         self._queues = ready.lanes
         self.table = GateTable(state)
         self._lanes: dict[object, Lane] = {}
@@ -223,13 +229,48 @@ class Gatekeeper:
         lane = entry.lane
         queue = entry.lane.queue
         assert queue is not None
-        if not lane.is_offered:
-            return False  # an earlier one that the claim took has become the lane's head
+        assert lane.is_offered
         lane.is_offered = False
         queue.withdraw(lane)
         queue.claimed.add(lane.needs)
         self._settle_turn(lane, entry, now_ms)
-        return self._passes(lane, None, now_ms) and self.bind(entry, now_ms)
+        if lane.standby_at is None:
+            passes = self._passes(lane, None, now_ms, ())
+        else:
+            passes = self._passes_as_standby(lane, now_ms)
+        if not passes and lane.gate is not None and lane.gate.line is not None:
+            lane.gate.pass_over(lane)
+        return passes and self.bind(entry, now_ms)
+
+    def _passes_as_standby(self, lane: Lane, now_ms: int) -> bool:
+        """Like `_passes`, but the lane takes the shares and turns of reservations that yield."""
+        self._end_standby(lane)
+        yielding = self._yielding(lane, now_ms)
+        if not self._passes(lane, None, now_ms, yielding):
+            return False
+        self._cancel_reservations(yielding)
+        return True
+
+    def _yielding(self, lane: Lane, now_ms: int) -> dict[Gate, list[Lane]]:
+        """Return the gates that a head can pass in place of other lanes, each with those."""
+        assert lane.head is not None
+        found = {}
+        for place, gate in enumerate(lane.gates):
+            if gate.line or self.table.obstacle(lane, gate, lane.head.uses[place], now_ms):
+                others = self._standbys.yielding(lane, gate, now_ms)
+                if others:
+                    found[gate] = others
+        return found
+
+    def _cancel_reservations(self, yielding: dict[Gate, list[Lane]]) -> None:
+        for others in yielding.values():
+            for other in others:
+                self._withdraw_reservation(other)
+
+    def _end_standby(self, lane: Lane) -> None:
+        if (gate := lane.standby_at) is not None:
+            self._standbys.remove(lane, gate)
+            self._to_review[gate] = None  # for the next of its group
 
     def _settle_turn(self, lane: Lane, head: LaneEntry, now_ms: int) -> None:
         """Withdraw the reservations that would let a key go twice while another waits.
@@ -259,6 +300,8 @@ class Gatekeeper:
         head = lane.head
         if head is None or (lane.key_gate is not None and not self._key_capacity(head.execution)):
             return None
+        if not self.table.fits(lane, head, now_ms):
+            self._cancel_reservations(self._yielding(lane, now_ms))
         return head if self.table.fits(lane, head, now_ms) else None
 
     def bind(self, entry: LaneEntry, now_ms: int) -> bool:
@@ -433,11 +476,28 @@ class Gatekeeper:
             self._displace(lane, gate, now_ms)
         obstacle = self.table.obstacle(lane, gate, lane.use_of(gate), now_ms)
         if obstacle is not None and obstacle.reason != named_limits.COST_TOO_HIGH:
-            if obstacle.until_ms:
-                gate.timer = self.timers.insert(obstacle.until_ms, gate)
+            until_ms = obstacle.until_ms
+            if gate.reserved and not self._offer_standbys(gate, now_ms):
+                until_ms = min(until_ms or FOREVER_MS, now_ms + RECHECK_MS)
+            if until_ms:
+                gate.timer = self.timers.insert(until_ms, gate)
             return False
         self._leave_gate(lane)
         self._move(lane, gate, now_ms)
+        return True
+
+    def _offer_standbys(self, gate: Gate, now_ms: int) -> bool:
+        """Offer the standbys of a full gate. Return False if a claim waits for a reserved head."""
+        for lane in self._standbys.candidates(gate):
+            yielding = self._standbys.yielding(lane, gate, now_ms)
+            if yielding is None:
+                return False
+            if yielding:
+                self._leave_gate(lane)
+                self._standbys.add(lane, gate)
+                lane.is_offered = True
+                self._offer(lane)
+                self._to_review[gate] = None  # another lane may be first in line now
         return True
 
     def _review_memory(self, source: Gate, now_ms: int) -> bool:
@@ -468,7 +528,7 @@ class Gatekeeper:
         if left is not None and lane.queue is not None and self._is_awaited(lane.head.execution):
             # Also if another gate stops it: it needs reservations.
             lane.queue.claimed.add(lane.needs)
-        if not self._passes(lane, left, now_ms):
+        if not self._passes(lane, left, now_ms, ()):
             return
         lane.is_offered = True
         # A lane that has waited keeps its share until a claim comes. One for which no worker is
@@ -481,7 +541,11 @@ class Gatekeeper:
                 if not self.table.fits(lane, lane.head, now_ms):
                     break
                 lane.reserved_shares += reserve(lane.gates, lane.head.uses)
+        self._offer(lane)
+
+    def _offer(self, lane: Lane) -> None:
         if lane.queue is not None:
+            assert lane.head is not None
             lane.queue.offer(lane)
             self._offers[lane.head.execution] = lane
 
@@ -498,8 +562,11 @@ class Gatekeeper:
         batch.gate.timer = self.timers.insert(batch.until_ms, batch.gate)
         return True
 
-    def _passes(self, lane: Lane, left: Gate | None, now_ms: int) -> bool:
-        """Return whether a lane's head fits everywhere, in its turn. If not, make it wait."""
+    def _passes(self, lane: Lane, left: Gate | None, now_ms: int, opened: Container[Gate]) -> bool:
+        """Return whether a lane's head fits everywhere, in its turn. If not, make it wait.
+
+        It passes the gates in `opened` in any case.
+        """
         head = lane.head
         assert head is not None
         # The lane's own reservation must not count against it, but still proves its turn below.
@@ -520,6 +587,8 @@ class Gatekeeper:
                 return False
             if not reason and gate.line and gate is not left and gate not in dict(reserved):
                 reason = EARLIER_JOBS if gate.has_earlier(lane) else ""
+            if gate in opened:
+                continue
             if not reason:
                 open_gates.append(gate)
                 continue
@@ -573,8 +642,8 @@ class Gatekeeper:
             gate.aside[lane] = None
         else:
             gate.enter(lane)
-            if gate.first() is lane:
-                self._to_review[gate] = None  # for its timer
+            if gate.reserved or gate.first() is lane:
+                self._to_review[gate] = None  # for its standbys and its timer
 
     def _leave_gate(self, lane: Lane) -> None:
         if (gate := lane.gate) is not None:
@@ -595,6 +664,7 @@ class Gatekeeper:
             self._to_review[lane.gate] = None
         self._leave_gate(lane)
         self._end_turn(lane, None)
+        self._end_standby(lane)
         self._withdraw_reservation(lane)
         if lane.is_offered and lane.queue is not None and lane.head is not None:
             lane.queue.withdraw(lane)
@@ -663,6 +733,9 @@ class Gatekeeper:
             self.timers.cancel(entry.deadline)
         if entry is lane.head:
             self._restart(lane)
+            for gate in lane.gates:
+                if gate.passed_over is lane:
+                    gate.passed_over = None
         lane.remove(entry)
         self.table.count_waiting(lane, -1)
         if queue is None:
@@ -688,6 +761,7 @@ class Gatekeeper:
             queue.waiting.clear()
         self._lanes.clear()
         self._lines.clear()
+        self._standbys.offered.clear()
         self.entries.clear()
 
 

@@ -14,6 +14,7 @@ long enough, it waits at a gate of its own. The claim that takes its head gets t
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Iterator
 from heapq import heapify, heappop, heappush, heapreplace
 from typing import Final, TypeAlias
 
@@ -62,6 +63,7 @@ class Gate:
     __slots__ = (
         *("aside", "aside_above", "cost", "is_named", "key", "lanes", "line", "name", "places"),
         *("served_uses", "timer", "waiting", "turn", "reserved"),
+        *("_groups", "is_shared", "passed_over", "queue"),
     )
 
     def __init__(self, name: str, key: str, is_named: bool) -> None:
@@ -78,6 +80,11 @@ class Gate:
         """The uses that were served then. Only at their gates was that its turn."""
         self.lanes = 0
         """How many lanes pass it."""
+        self.queue = ""
+        self.is_shared = False
+        """The queue of its first lane, and whether it has had lanes of another."""
+        self.passed_over: Lane | None = None
+        """The first of the lanes whose head a claim had to leave here; see `standbys`."""
         self.places = self.cost = 0
         """What is reserved for lanes, or bound to claims in flight."""
         self.reserved: dict[Precedence, OrderedDict[Lane, TurnPosition]] | None = None
@@ -87,6 +94,7 @@ class Gate:
         """
         self.line: LaneLine | None = None
         """The lanes that wait their turn; None if there are none."""
+        self._groups: dict[QueueLanes, dict[Needs, LaneLine]] | None = None
         self.aside: dict[Lane, None] | None = None
         """The lanes that wait without holding up those behind them."""
         self.aside_above = 0
@@ -127,11 +135,49 @@ class Gate:
             return None
         return next(reversed(self.reserved[max(self.reserved)]))
 
+    def latest_reserved(self) -> Iterator[Lane]:
+        """Yield `last_reserved`, and the lanes before it."""
+        reserved = self.reserved or {}
+        for precedence in sorted(reserved, reverse=True):
+            yield from reversed(reserved[precedence])
+
+    def groups(self) -> dict[QueueLanes, dict[Needs, LaneLine]]:
+        """Return `line` without its tickets, by queue and needs. Few gates ever need this index."""
+        if self._groups is None:
+            self._groups = {}
+            for lane in [] if self.line is None else self.line.lanes():
+                self._join_group(lane)
+        return self._groups
+
+    def _join_group(self, lane: Lane) -> None:
+        if self._groups is not None and lane.queue is not None:
+            lines = self._groups.setdefault(lane.queue, {})
+            if lane.needs not in lines:
+                lines[lane.needs] = LaneLine(takes_turns=True)
+            lines[lane.needs].add(lane, self)
+
+    def _leave_group(self, lane: Lane) -> None:
+        if self._groups is not None and lane.queue is not None:
+            lines = self._groups[lane.queue]
+            lines[lane.needs].remove(lane, self)
+            if not lines[lane.needs].size:
+                del lines[lane.needs]
+            if not lines:
+                del self._groups[lane.queue]
+
+    def pass_over(self, lane: Lane) -> None:
+        """Note that a claim had to leave the head of a lane, which now waits here."""
+        first = self.passed_over
+        is_waiting = first is not None and (first.gate is self or bool(first.reserved_shares))
+        if first is None or not is_waiting or lane.rank(self) < first.rank(self):
+            self.passed_over = lane
+
     def enter(self, lane: Lane) -> None:
         """Put a lane in line that has just begun to wait here."""
         if self.line is None:
             self.line = LaneLine(takes_turns=True)
         self.line.add(lane, self)
+        self._join_group(lane)
 
     def forget(self, lane: Lane) -> None:
         """Note that a lane has stopped waiting here, and so has changed its `stay`."""
@@ -140,8 +186,18 @@ class Gate:
             return
         assert self.line is not None
         self.line.remove(lane, self)
+        self._leave_group(lane)
         if not self.line.size:
             self.line = None
+            self._groups = None
+
+    def clear(self) -> None:
+        """Drop what refers to lanes."""
+        self.line = None
+        self._groups = None
+        self.aside = None
+        self.reserved = None
+        self.passed_over = None
 
 
 class LaneLine:
@@ -199,6 +255,11 @@ class LaneLine:
                 heapreplace(self._firsts, (lane.rank(gate), stay, lane))
             else:
                 return lane
+
+    def lanes(self) -> list[Lane]:
+        """Return all lanes, in no order."""
+        items = [item for own in self._by_home.values() for item in own]
+        return [lane for _, _, stay, lane in items if lane.stay == stay]
 
     def _home(self, lane: Lane, gate: Gate) -> Gate:
         return lane.home if self._takes_turns else gate
@@ -332,7 +393,7 @@ class Lane:
             "queue",
             "size",
         ),
-        "stay",
+        *("standby_at", "stay"),
     )
 
     def __init__(
@@ -365,6 +426,8 @@ class Lane:
         """Where it waits."""
         self.stay = 0
         """Identifies its wait at `gate`."""
+        self.standby_at: Gate | None = None
+        """The gate that it has left as a standby, while it is offered."""
         self.reserved_shares: list[tuple[Gate, int]] = []
         """The gates that keep a place for its head, each with a cost."""
         self.lapse: Timer | None = None
@@ -467,6 +530,4 @@ class Lane:
         self.batch = None
         self._entries.clear()
         for gate in self.gates:
-            gate.line = None
-            gate.aside = None
-            gate.reserved = None
+            gate.clear()

@@ -20,6 +20,7 @@ from timeball.cluster.dispatch.claims.gatekeeper import Gatekeeper
 from timeball.cluster.dispatch.claims.key_order import KeyOrder
 from timeball.cluster.dispatch.claims.lanes import MAX_BATCH_BYTES, LaneEntry
 from timeball.cluster.dispatch.claims.ready import MAX_CLAIM_BYTES, ReadyWork
+from timeball.cluster.dispatch.claims.standbys import Standbys
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.leases.tracker import HELD
 from timeball.cluster.state.apply.limit_usage import uses_of
@@ -35,7 +36,6 @@ from timeball.cluster.state.schema.named_limits import Uses
 from timeball.cluster.state.schema.settings import PAUSED
 from timeball.wheel import Timer, TimingWheel
 from timeball.wheel.fair_queue import FairQueue
-from timeball.wheel.rotation import TurnPosition
 
 HELD_BACK_BY: Final = ("paused", "max_concurrency", "rate_limit", "max_concurrency_per_key")
 """The settings that can keep due executions from claims."""
@@ -169,12 +169,14 @@ class QueueLimits:
         now_ms: Callable[[], int],
         on_work_ready: Callable[[str], None],
         has_claim: Callable[[Execution], bool],
+        has_unlike_workers: Callable[[str], bool],
         earlier: Callable[[int], None],
         wake: Callable[[], None],
     ) -> None:
         """`on_work_ready` is called with a queue that has capacity again. `earlier` requests a call
         of `advance` at a time on the due-time clock; `wake` requests one now. `has_claim` returns
-        whether a waiting claim could take an execution.
+        whether a waiting claim could take an execution, and `has_unlike_workers` whether the
+        workers of a queue may differ in their tasks or tags.
         """
         self._state = state
         self._ready = ready
@@ -189,7 +191,12 @@ class QueueLimits:
         }
         self._refills: TimingWheel[QueueLimiter] = TimingWheel(max(now_ms(), 0))
         self.gates = Gatekeeper(
-            state, ready, self._key_capacity, self._is_awaited, max(now_ms(), 0)
+            state,
+            ready,
+            key_capacity=self._key_capacity,
+            is_awaited=self._is_awaited,
+            standbys=Standbys(state, self._is_awaited, has_unlike_workers),
+            now_ms=max(now_ms(), 0),
         )
         self.order = KeyOrder(self.gates.key_changed)
         self._index = state.applied_index
@@ -285,28 +292,27 @@ class QueueLimits:
         taken: list[Execution] = []
         looked = 0
         free_bytes = MAX_CLAIM_BYTES
-        while len(taken) < limit and looked < looks:
-            # The next of a lane may rank above all that is ready.
-            wanted = 1 if self.behind_offers(queue) else limit - len(taken)
-            wanted = min(wanted, self._room(limiter, only_resumptions, now_ms))
-            step = min(wanted, looks - looked)
-            turns: list[TurnPosition] = []
-            found = self._ready.take(
-                queue, step, offered, tasks, free_bytes, only_resumptions, turns
-            )
-            if not found:
+        # One at a time: the next of a lane may rank above all that is ready, and a key whose job
+        # must wait goes again.
+        while len(taken) < limit and looked < looks and free_bytes > 0:
+            most = self._room(limiter, only_resumptions, now_ms)
+            work = self._ready.sets_of(queue, only_resumptions)
+            if work is None or not most:
                 break
-            looked += len(found)
-            for place, execution in enumerate(found):
-                entry = self.gates.entries.get(execution)
-                count = 1 if entry is None else entry.lane.batch_count
-                if request.batches and taken and count > 1 and looked + count - 1 > looks:
-                    assert entry is not None
-                    self._ready.push_head(entry.lane)  # for a claim that takes it whole
-                    return taken, looked
-                if not self.gates.admit(execution, turns[place], now_ms):
-                    continue
-                most = self._room(limiter, only_resumptions, now_ms)
+            turn = work.begin_turn(offered, tasks)
+            if turn is None:
+                break
+            execution = turn.item
+            self._ready.note_taken(queue, [execution], only_resumptions)
+            looked += 1
+            entry = self.gates.entries.get(execution)
+            count = 1 if entry is None else entry.lane.batch_count
+            if request.batches and taken and count > 1 and looked + count - 1 > looks:
+                assert entry is not None
+                self._ready.push_head(entry.lane)  # for a claim that takes it whole
+                break
+            if self.gates.admit(execution, turn.position, now_ms):
+                work.end_turn(turn)
                 most = min(most, count, count if request.batches else limit - len(taken))
                 limiter.bind((execution,))
                 batch = [execution] if entry is None else self._batch(limiter, entry, most, now_ms)
@@ -315,7 +321,7 @@ class QueueLimits:
                 limit += len(batch) - 1 if request.batches else 0
                 for one in batch:
                     free_bytes -= delivery_bytes(one)
-            self._run(now_ms, len(found), queue)
+            self._run(now_ms, 1, queue)
         return taken, looked
 
     def _room(self, limiter: QueueLimiter, only_resumptions: bool, now_ms: int) -> int:

@@ -232,12 +232,10 @@ class ReadyWork:
         tasks: Tasks = None,
         max_bytes: int = MAX_CLAIM_BYTES,
         only_resumptions: bool = False,
-        turns: list[TurnPosition] | None = None,
     ) -> list[Execution]:
         """Remove and return the next executions of a queue for these tags and tasks.
 
         Stops after `limit` executions, or after the one whose payload reaches `max_bytes` in total.
-        See `FairQueue.take` for `turns`.
         """
         ready = self.sets_of(queue, only_resumptions)
         if ready is None:
@@ -249,18 +247,22 @@ class ReadyWork:
             # Only as many as are sure to fit: putting some back would cost keys their turn.
             fitting = (max_bytes - 1) // largest + 1  # rounded up, as the last may exceed the size
             step = min(limit - len(taken), fitting)
-            found = ready.take(step, offered, tasks, turns)
+            found = ready.take(step, offered, tasks)
             taken += found
             if len(found) < step:
                 break
             for execution in found:
                 max_bytes -= delivery_bytes(execution)
+        self.note_taken(queue, taken, only_resumptions)
+        return taken
+
+    def note_taken(self, queue: str, taken: list[Execution], only_resumptions: bool) -> None:
+        """Forget executions that were taken from one of a queue's `sets_of`."""
         everything = self._queues[queue]
         other_index = everything if only_resumptions else self._resumptions.get(queue)
         self._discard_from(other_index, taken)
         self._uncount_keys(taken)
         self._drop_if_idle(queue, everything)
-        return taken
 
     def queue_names(self) -> list[str]:
         """Return the queues for which `sets_of` has a result."""

@@ -6,6 +6,11 @@ WINDOWS = "test_no_window_holds_more_cost_than_its_rate_across_snapshots"
 USAGE = "cluster/state/apply/limit_usage.py"
 INDEX = "cluster/state/indexes/named_limits.py::NamedLimits"
 GATES = "cluster/dispatch/claims/gatekeeper.py::Gatekeeper"
+STANDBYS = "cluster/dispatch/claims/standbys.py::Standbys"
+NEVER_IDLE = [
+    "test_places_that_a_narrow_worker_cannot_use_go_to_another",
+    "test_no_place_is_idle_while_a_job_and_a_worker_wait_for_it",
+]
 ACQUISITIONS = "client/durable/methods/acquisitions.py"
 
 RULES = (
@@ -116,6 +121,46 @@ RULES = (
         "lane.is_expected or lane.moves < _MOVES_BEFORE_RESERVATIONS",
         "True",
         ["test_urgent_job_without_a_worker_leaves_two_busy_limits_to_the_others"],
+    ),
+    Mutant(
+        "busy-workers-keep-their-reservations",
+        "A limit's place is not idle while a job and a worker wait for it.",
+        f"{GATES}._offer_standbys",
+        "if yielding:",
+        "if False:",
+        NEVER_IDLE,
+    ),
+    Mutant(
+        "one-queue-has-no-standbys",
+        "A reservation also yields to a worker of other tasks in the same queue.",
+        f"{STANDBYS}.candidates",
+        "self._has_unlike_workers(last.queue.name)",
+        "False",
+        NEVER_IDLE,
+    ),
+    Mutant(
+        "awaited-reservations-are-not-rechecked",
+        "A reservation yields once the claim that waited for it has taken another job.",
+        f"{GATES}._review",
+        "now_ms + RECHECK_MS",
+        "now_ms + RESERVATION_MS",
+        ["test_place_goes_to_another_worker_if_the_awaited_one_takes_another_job"],
+    ),
+    Mutant(
+        "every-reservation-yields",
+        "A worker that is always busy gets its share of a limit.",
+        f"{STANDBYS}.yielding",
+        "if other is gate.passed_over:",
+        "if False:",
+        ["test_worker_that_is_always_busy_gets_its_share_of_a_limit"],
+    ),
+    Mutant(
+        "blocked-jobs-cost-a-turn",
+        "A job that cannot start costs its key no turn.",
+        "cluster/dispatch/claims/queue_limits.py::QueueLimits.take",
+        "looked += 1",
+        "looked += 1; work.end_turn(turn)",
+        ["test_jobs_that_cannot_start_cost_their_key_no_turn"],
     ),
     Mutant(
         "lease-ahead-ignores-named-limits",

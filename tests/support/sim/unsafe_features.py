@@ -142,8 +142,8 @@ FEATURE_BUGS = (
     Mutant(
         "served-key-keeps-its-turn",
         "A key that was served goes to the end of the round.",
-        "wheel/fair_queue.py::FairQueue._serve",
-        "if len(holders) > 1 or holder.turn is not None:",
+        "wheel/fair_queue.py::FairQueue._note_served",
+        "if len(holders) > 1 or holders[0].turn is not None:",
         "if False:",
     ),
     Mutant(

@@ -179,9 +179,9 @@ async def test_paused_queue_takes_nothing_from_the_others(world):
     assert names(await world.claim()) == [waiting]
 
 
-async def test_share_is_kept_for_the_next_in_line_but_not_for_a_worker_that_is_gone(world):
+async def test_share_is_kept_for_a_worker_that_has_asked_in_vain_but_not_for_ever(world):
     await declare(world, places=1)
-    await world.create(*[job(api(), queue="gone")] * 2)
+    await world.create(*[job(api(), queue="gone", task=task) for task in "xy"])
     (lease,) = await world.claim("gone", n=9)
     (waiting,) = await world.create(job(api()))
     await world.succeed(lease)

@@ -9,7 +9,8 @@ from random import Random
 
 import pytest
 
-from support.fair_order import Due, FairOrder
+from support.fair_order import KEYLESS_SHARE, Due, FairOrder
+from timeball.cluster.dispatch.claims.gatekeeper import RECHECK_MS, RESERVATION_MS
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.definitions import Batch, Options
 from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
@@ -24,9 +25,9 @@ async def declare(world, places=0, rate=None, name="api"):
     await world.write(op.DeclareLimit(name, "", Allowance(places, rate), None))
 
 
-def job(key="", priority=5, **options):
+def job(key="", priority=5, queue="q", **options):
     chosen = Options(**options) if options else None
-    return op.NewJob("q", b"\xc0", partition_key=key, priority=priority, options=chosen)
+    return op.NewJob(queue, b"\xc0", partition_key=key, priority=priority, options=chosen)
 
 
 async def run(world, count, slots=1, **claim):
@@ -454,6 +455,167 @@ async def test_no_job_passes_a_higher_priority_at_a_limit(world, seed):
             size, leases, taken = await traffic.claim(*CLAIMS[0])
             assert [due.priority for due in taken] == priorities[: min(size, places - len(held))]
             held += leases
+    assert world.seen.refused == 0
+
+
+@pytest.mark.parametrize("slots", [1, 8])
+@pytest.mark.parametrize("flood", ["flood", ""])
+@pytest.mark.parametrize("blocked", [{"limits": API}, {"concurrency_key": "k"}])
+async def test_jobs_that_cannot_start_cost_their_key_no_turn(world, blocked, flood, slots):
+    await declare(world, places=1)
+    await world.write(op.ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=1)))
+    await world.create(*[job(flood)] * 100)
+    await world.create(*[job("ann", task=f"t{n}", **blocked) for n in range(13)])
+    (free,) = ids_of(await world.create(job("ann")))
+    started = []
+    while free not in [one.id for one in started]:
+        started += [lease.execution.job for lease in await world.claim(n=slots)]
+    keys = keys_of(started)
+    between = [flood] * (1 if flood else KEYLESS_SHARE)
+    assert keys[keys.index("ann") :][: len(between) + 2] == ["ann", *between, "ann"]
+
+
+class Fleet:
+    """A worker that keeps a claim open for its free slots."""
+
+    def __init__(self, world, slots, queue="q", task="x"):
+        self.world, self.slots, self.queue, self.task = world, slots, queue, task
+        self.held, self.started, self.claim = [], [], None
+
+    def job(self, key="", limits=API, **options):
+        return job(key, queue=self.queue, task=self.task, limits=limits, **options)
+
+    def poll(self):
+        """Collect the claim's jobs, and claim again. Return whether anything happened."""
+        if self.claim is not None and self.claim.done():
+            self.held += self.claim.result()
+            self.started += [lease.execution.job for lease in self.claim.result()]
+            self.claim = None
+            return True
+        if self.claim is None and len(self.held) < self.slots:
+            self.claim = self.world.start_claim(
+                self.queue,
+                n=self.slots - len(self.held),
+                tasks=[self.task],
+                worker=self.queue + self.task,
+                lease_ms=LONG_LEASE_MS,
+            )
+            return True
+        return False
+
+    async def finish(self, count=1):
+        ended, self.held = self.held[:count], self.held[count:]
+        await self.world.write(op.Succeed([op.Success(*lease.name()) for lease in ended]))
+
+
+async def come_to_rest(world, *fleets):
+    while True:
+        await world.pass_ms(RECHECK_MS)
+        if not [fleet for fleet in fleets if fleet.poll()]:
+            return
+
+
+APART = [{"queue": "other"}, {"task": "y"}]
+
+
+async def crowd_a_limit(world, apart, places, slots):
+    """Return a narrow worker whose 500 keys are first in line at a limit, and a wide worker."""
+    await declare(world, places=places)
+    narrow, wide = Fleet(world, slots), Fleet(world, 50, **apart)
+    await world.create(*[wide.job()] * 200)
+    await come_to_rest(world, wide)
+    await world.create(*[narrow.job(f"key-{n}") for n in range(500)])
+    for _ in range(places + 1):
+        await come_to_rest(world, narrow, wide)
+        await wide.finish()
+    await come_to_rest(world, narrow, wide)
+    return narrow, wide
+
+
+@pytest.mark.parametrize("apart", APART)
+@pytest.mark.parametrize(("places", "slots"), [(10, 4), (2, 1)])
+async def test_places_that_a_narrow_worker_cannot_use_go_to_another(world, apart, places, slots):
+    narrow, wide = await crowd_a_limit(world, apart, places, slots)
+    for fleet in [wide, narrow] * 3:
+        assert (len(narrow.held), len(wide.held)) == (slots, places - slots)
+        await fleet.finish()
+        await come_to_rest(world, narrow, wide)
+        await wide.finish(places)
+        await come_to_rest(world, narrow, wide)
+    assert keys_of(narrow.started) == [f"key-{n}" for n in range(slots + 3)]
+    assert world.dispatcher._scheduler.ready.unblocked_depth("q") < 50, "the line has not moved"
+    assert world.seen.refused == 0
+
+
+async def test_batches_are_whole_beside_the_reservations_of_a_narrow_worker(world):
+    _, wide = await crowd_a_limit(world, APART[0], 10, 4)
+    wide.claim.cancel()
+    await wide.finish(10)
+    await world.create(*[job(queue="bulk", batch=Batch(5), limits=API)] * 5)
+    assert len(await world.claim("bulk", batches=True)) == 5
+
+
+@pytest.mark.parametrize("apart", APART)
+@pytest.mark.parametrize("cost", [0, 8])
+async def test_worker_that_is_always_busy_gets_its_share_of_a_limit(world, apart, cost):
+    """It has no claim open when a share comes free, and the other worker always has."""
+    await declare(world, places=0 if cost else 1, rate=RateLimit(10, 1_000, 10) if cost else None)
+    busy, wide = Fleet(world, 1), Fleet(world, 50, **apart)
+    await world.create(*[wide.job()] * 200, *[busy.job("flood", limits=())] * 200)
+    await come_to_rest(world, busy, wide)
+    await world.create(busy.job("ann", limits=(LimitUse("api", "", cost or 1),)))
+    for _ in range(15):
+        for fleet in (busy, wide):
+            await fleet.finish(50)
+            await come_to_rest(world, busy, wide)
+    assert "ann" in keys_of(busy.started)
+
+
+async def test_place_goes_to_another_worker_if_the_awaited_one_takes_another_job(world):
+    await declare(world, places=1)
+    narrow, wide = Fleet(world, 1), Fleet(world, 50, "other")
+    await world.create(wide.job())
+    await come_to_rest(world, narrow, wide)
+    await world.create(narrow.job("a"), wide.job("b"))
+    urgent = op.CreateJobs("", [narrow.job(priority=9, limits=())])
+    await world.write(op.Succeed([op.Success(*wide.held.pop().name())]), urgent)
+    await come_to_rest(world, narrow, wide)
+    assert (keys_of(narrow.started), keys_of(wide.started)) == ([""], ["", "b"])
+
+
+@pytest.mark.parametrize("seed", range(12))
+async def test_no_place_is_idle_while_a_job_and_a_worker_wait_for_it(world, seed):
+    """Workers of two queues and two tasks share a limit. Each also keeps the model's order."""
+    rng = Random(seed)
+    places, own = rng.choice([2, 10]), rng.choice([0, 1])
+    await declare(world, places=places)
+    await declare(world, places=1_000, name="tenant")
+    fleets = [Fleet(world, rng.choice([1, 4, 20]), *each) for each in ("qx", "qy", "rx")]
+    await come_to_rest(world, *fleets)
+    models = {fleet: FairOrder() for fleet in fleets}
+    waiting = dict.fromkeys(fleets, 0)
+    for step in range(120):
+        fleet = fleets[0] if step == 3 else rng.choice(fleets)
+        action = rng.random()
+        if step == 3 or action < 0.2:
+            numbers = range(500) if step == 3 else rng.choices(range(5), k=rng.choice([1, 15]))
+            keys = [f"{fleet.queue}{fleet.task}-{number}" for number in numbers]
+            new = [fleet.job(key, API + (LimitUse("tenant", key),) * own) for key in keys]
+            for key, (job_id, due_ms) in zip(keys, await world.create(*new), strict=True):
+                models[fleet].push(Due(due_ms, job_id, key, is_keyless=False, priority=5))
+            waiting[fleet] += len(keys)
+        elif action < 0.25:
+            await world.pass_ms(RESERVATION_MS)
+        elif fleet.held:
+            await fleet.finish(rng.choice([1, 1, 20]))
+        await come_to_rest(world, *fleets)
+        for fleet in fleets:
+            expected = [models[fleet].take().sequence for _ in fleet.started]
+            assert [one.id for one in fleet.started] == expected
+            waiting[fleet] -= len(expected)
+            fleet.started.clear()
+        wanted = sum(min(fleet.slots, len(fleet.held) + waiting[fleet]) for fleet in fleets)
+        assert len(world.state.leased) == min(places, wanted)
     assert world.seen.refused == 0
 
 
