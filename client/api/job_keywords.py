@@ -22,6 +22,7 @@ from timeball.client.messages import (
     Schedule,
     Time,
     hints,
+    tenant_text,
 )
 from timeball.client.messages.options import JobOptionKeywords
 from timeball.client.messages.validation import suggestion
@@ -77,6 +78,8 @@ def job_fields(given: Mapping[str, Any], allowed: Collection[str], caller: str) 
             )
         if name == "limits":
             fields[name] = as_limits(value)
+        elif name == "tenant" and value is not None:
+            fields[name] = tenant_text(value)
         elif name in _TAG_FIELDS:
             fields[name] = as_tags(name, value)
         # `retry=None` asks for the default policy, but the message's field takes no None.

@@ -7,6 +7,7 @@ from msgspec import Meta
 from timeball.client.messages.base import MAX_INDEX, Answer, Instant, QueueName, Request
 from timeball.client.messages.executions import UnfinishedFilterState
 from timeball.client.messages.parking import Difference
+from timeball.client.messages.tenants import Tenant
 
 # Released clients could not list an action of a further kind. That is one reason why an erase has
 # its own messages (decision 0054).
@@ -45,6 +46,7 @@ class BulkFilter(Request, frozen=True, kw_only=True, omit_defaults=True):
     created_before: Instant | None = None
     due_after: Instant | None = None
     due_before: Instant | None = None
+    tenant: Tenant | None = None
 
 
 class BulkSelection(Request, frozen=True, kw_only=True, omit_defaults=True):

@@ -177,6 +177,7 @@ class ExecutionView(Answer, frozen=True):
     """The version that it runs on, as `APP@VERSION`, if it is pinned."""
     parked: Parked | None = None
     """Set while its replay differs from its checkpoints, also during a further try."""
+    tenant: str | None = None
 
     @property
     def progress(self) -> Any:

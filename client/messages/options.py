@@ -9,7 +9,9 @@ from timeball.client.messages.base import MAX_BATCH, MAX_DELAY_MS, Duration, Nam
 from timeball.client.messages.durations import NamedUnits
 from timeball.client.messages.named_limits import LimitUses
 from timeball.client.messages.schedules import Retry
+from timeball.client.messages.tenants import DerivedField, Tenant, TenantValue
 
+DEFAULT_PRIORITY = 5
 MAX_TAG = 64
 MAX_TAGS = 16
 """Maximum number of `tags`, and of `requires`, of one job."""
@@ -44,7 +46,8 @@ class Reaction(Request, frozen=True, omit_defaults=True):
     """The job that the cluster creates when an execution ends, however it ends.
 
     Its payload is the ended job's call, with this `task` and an `ending`. It belongs to `app`. The
-    other fields are those of any job.
+    other fields are those of any job. It has the ended job's tenant, and also its `priority` and
+    `partition_key` in place of the defaults.
     """
 
     task: TaskName
@@ -108,6 +111,12 @@ class LaterJobOptions(JobOptions, frozen=True, kw_only=True):
     """Further settings. `JobPut` repeats them last, so that its own fields keep their positions."""
 
     on_end: Reaction | None = None
+    # The node reads these two by position, apart from the options that jobs share.
+    tenant: Tenant | None = None
+    """The customer for whom the job works. Null: that of the job that starts it, if any."""
+    derived: tuple[DerivedField, ...] = ()
+    """The fields that the caller has not stated, because they come from an argument or from the
+    job that starts this one. A repeat of the idempotency key may differ in them."""
 
 
 # The structs above are the wire form. This types the keywords of the client's methods, which also
@@ -127,3 +136,4 @@ class JobOptionKeywords(TypedDict, total=False):
     limits: Sequence[Any]
     batch: Batch | None
     on_end: ReactingTask | Reaction | None
+    tenant: TenantValue | None

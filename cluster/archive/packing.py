@@ -1,8 +1,8 @@
 """Writes the rows of ordinary successes straight into bytes, from templates.
 
-Most executions differ only in their ids, times, payload, result, partition key and limits. Their
-other fields are their *shape*. The row of a frequent shape is encoded once, by the records' own
-codec, with a hole for each of those values. Filling the holes is cheap, and gives a row that
+Most executions differ only in their ids, times, payload, result, partition key, tenant and limits.
+Their other fields are their *shape*. The row of a frequent shape is encoded once, by the records'
+own codec, with a hole for each of those values. Filling the holes is cheap, and gives a row that
 decodes like any other. The archive's process gets the rows as a `Pack`, which it decodes only
 if it has runs of schedules. Their rows have one more hole, for the state of the schedule.
 
@@ -64,7 +64,7 @@ _JOB_HOLES: Final = "id payload created_ms partition_key"
 _EXECUTION_HOLES: Final = "job nominal_ms due_ms sequence token finished_ms result"
 _ATTEMPT_HOLES: Final = "token claimed_ms started_ms finished_ms"
 
-Shape = tuple[str, str, Options, RetryPolicy, int, int, int, int, int, int, int, int, bool]
+Shape = tuple[str, str, Options, RetryPolicy, int, int, int, int, int, int, int, int, bool, bool]
 
 
 class Template:
@@ -77,6 +77,8 @@ class Template:
         """Empty until `learn` has succeeded. The additional part of a schedule is the last."""
         self.before_limits: bytes | None = None
         """The additional part of a shape with limits."""
+        self.before_tenant: bytes | None = None
+        """The additional part of a shape with a tenant, which is the last value of its job."""
         self.head: object = None
         """`Group.row`, encoded."""
 
@@ -91,17 +93,22 @@ class Template:
         has_limits = job.options is not None and bool(job.options.limits)
         if has_limits:
             job = replace(job, options=_with_holes(job.options, "limits"))
+        has_tenant = bool(job.tenant)
+        if has_tenant:
+            job = _with_holes(job, "tenant")
         if row.recurring:
             body = rows.as_body((_with_holes(job, "recurrence"), execution))
         else:
             body = rows.as_body((replace(job, execution=execution), None))
         whole = _with_holes(replace(row, body=body), _ROW_HOLES)
         parts = rows.encode(whole).split(bytes(_HOLE))
-        holes = _HOLES + int(has_limits) + int(row.recurring)
+        holes = _HOLES + int(has_limits) + int(row.recurring) + int(has_tenant)
         if len(parts) == holes + 1:  # or one of its values looks like a hole
             self.before_limits = parts.pop(_LIMITS_HOLE) if has_limits else None
             if row.recurring:
                 parts.append(parts.pop(_LIMITS_HOLE))
+            if has_tenant:
+                self.before_tenant = parts.pop(_LIMITS_HOLE if row.recurring else _HOLES)
             self.head = rows.as_body(replace(row, body=rows.as_body(None)))
             self.parts = parts
 
@@ -158,6 +165,7 @@ class Templates:
             attempt.lease_ms,
             attempt.number,
             attempt.reserved,
+            bool(job.tenant),
         )
         template = self._last
         if template is None or template.shape != shape:
@@ -233,6 +241,8 @@ class Packer:
         if schedule is not None:
             out.write(parts[22])
             out.write(rows.encode(schedule))
+            if template.before_tenant is not None:
+                _write_sized(out, template.before_tenant, _STR_16, job.tenant.encode())
         _write_int(out, parts[10], job.id)
         _write_int(out, parts[11], execution.nominal_ms)
         _write_int(out, parts[12], execution.due_ms)
@@ -244,6 +254,9 @@ class Packer:
         _write_int(out, parts[18], attempt.claimed_ms)
         _write_int(out, parts[19], attempt.started_ms)
         _write_int(out, parts[20], attempt.finished_ms)
+        # The execution of a one-shot job is a part of that job, and so precedes its tenant.
+        if template.before_tenant is not None and schedule is None:
+            _write_sized(out, template.before_tenant, _STR_16, job.tenant.encode())
         out.write(parts[21])
         write_i64_le(self._jobs, job.id)
         if template is not self._template:

@@ -28,7 +28,7 @@ from timeball.cluster.wire.ids import (
     decode_workflow_id,
     id_hint,
 )
-from timeball.cluster.wire.query import ERROR_TYPE, TASK_OR_EMPTY, QueryString, text_filter
+from timeball.cluster.wire.query import ERROR_TYPE, TASK_OR_EMPTY, TENANT, QueryString, text_filter
 
 MAX_TEXT: Final = 2_000
 MAX_TERMS: Final = 32
@@ -48,7 +48,7 @@ PARTITION_KEY: Final = text_filter("partition_key", 1, 255, "Filter by the job's
 CONCURRENCY_KEY: Final = text_filter(
     "concurrency_key", 1, 255, "Filter by the job's concurrency key."
 )
-PARAMETERS: Final = (Q, TEXT, ARG, PARTITION_KEY, CONCURRENCY_KEY)
+PARAMETERS: Final = (Q, TEXT, ARG, TENANT, PARTITION_KEY, CONCURRENCY_KEY)
 
 _FILTERS: Final = frozenset(
     {"queue", "task", "job", "workflow", "state", "tag", "worker", "error_type", "idempotency_key"}
@@ -59,7 +59,7 @@ _KEYS: Final[dict[str, Place]] = {
     "partition_key": "partition_key",
     "concurrency_key": "concurrency_key",
 }
-_FIELDS: Final = "|".join(sorted({*_FILTERS, *_KEYS, "error", "id"}))
+_FIELDS: Final = "|".join(sorted({*_FILTERS, *_KEYS, "error", "id", "tenant"}))
 _QUOTED: Final = r'"(?:[^"\\]|\\.)*+"'
 _TOKEN: Final = re.compile(
     rf"(?:(?P<field>{_FIELDS}|(?i:task|state)):(?=\S)|(?P<name>{_QUOTED}|[\w.$@-]++)=)?"
@@ -131,7 +131,7 @@ def parse_search(given: dict[str, str]) -> ParsedSearch:
                 " has spaces in double quotes",
             )
         terms.append(_argument_term(token))
-    keys = {one.name: query.text(one) for one in (PARTITION_KEY, CONCURRENCY_KEY)}
+    keys = {one.name: query.text(one) for one in (TENANT, PARTITION_KEY, CONCURRENCY_KEY)}
     terms += [_field_term(name, key) for name, key in keys.items() if key is not None]
     if any(parameter.name in query for parameter in PARAMETERS):
         parameters.setdefault("state", "any")  # the user may not know the job's state
@@ -219,7 +219,17 @@ def _id_term(text: str) -> Term:
     return Term()
 
 
+def tenant_term(given: str) -> Term:
+    """Return the term that holds for the jobs of a tenant."""
+    tenant = messages.tenant_text(given)
+    return Term(values=(tenant.lower(),), typed=tenant, place="tenant")
+
+
 def _field_term(field: str, value: str) -> Term:
+    if field == "tenant":
+        if not value:
+            raise InvalidRequest.at("q", "`tenant:` needs a value")
+        return tenant_term(value)
     if field in _KEYS:
         return Term(values=(value.lower(),), place=_KEYS[field])
     if field == "error":

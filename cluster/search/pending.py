@@ -51,7 +51,7 @@ def content_of(state: StateMachine, execution: Execution) -> Content:
             errors += (attempt.error.error_type, attempt.error.message)
     keys = (job.idempotency_key, job.partition_key, options.concurrency_key)
     payload = payload_of(execution)
-    return Content(job.id, execution.nominal_ms, payload, *keys, names, errors, queue)
+    return Content(job.id, execution.nominal_ms, payload, *keys, names, errors, queue, job.tenant)
 
 
 def cost_of(content: Content) -> int:

@@ -23,7 +23,7 @@ import msgspec
 
 from timeball.cluster.search.arguments import UNNAMED, UNREAD, SensitiveNames, arguments_of, marked
 
-Place = Literal["anywhere", "argument", "key", "partition_key", "concurrency_key"]
+Place = Literal["anywhere", "argument", "key", "partition_key", "concurrency_key", "tenant"]
 _WORD: Final = re.compile(r"\w+")
 _NUMBER: Final = re.compile(r"-?[0-9]{1,309}(\.[0-9]+)?(e[-+][0-9]+)?")
 _NOT_STORED_AS_TEXT: Final = re.compile(r"true|false|null|[0-9-]{10}t[0-9:.]+z")
@@ -37,9 +37,9 @@ class Term(msgspec.Struct, frozen=True, kw_only=True):
     values: tuple[str, ...] = ()
     """The spellings of one value, in lower case."""
     typed: str = ""
-    """For an argument: the value as it was given."""
+    """For an argument or a tenant: the value as it was given."""
     place: Place = "anywhere"
-    """Where the value must be. `key` is any of the three keys."""
+    """Where the value must be. `key` is any of `Content.keys`."""
     path: str = ""
     """For an argument: its names from the outermost, in lower case and joined by dots."""
     words: tuple[str, ...] = ()
@@ -67,11 +67,12 @@ class Content(msgspec.Struct, gc=False):
     errors: Sequence[str]
     """The types and messages of its attempts' errors."""
     queue: str
+    tenant: str = ""
 
     @property
-    def keys(self) -> tuple[str, str, str]:
-        """The three keys, which are empty if it lacks them."""
-        return self.idempotency_key, self.partition_key, self.concurrency_key
+    def keys(self) -> tuple[str, ...]:
+        """The three keys and the tenant, which are empty if it lacks them."""
+        return self.idempotency_key, self.partition_key, self.concurrency_key, self.tenant
 
 
 def names_of(queue: str, task: str, schedule: str = "", workflow: int = 0) -> list[str]:
@@ -158,6 +159,8 @@ class Matcher:
         )
 
     def _holds(self, term: Term, content: Content, in_doubt: bool) -> bool:
+        if term.place == "tenant":  # with its case, or a cancel could hit another customer
+            return content.tenant == term.typed
         if term.job == content.job and term.nominal_ms in (None, content.nominal_ms):
             return True
         if term.words and content.errors:

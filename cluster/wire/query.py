@@ -70,6 +70,7 @@ def text_filter(name: str, shortest: int, longest: int, description: str) -> Par
 QUEUE = Parameter("queue", messages.QueueName, "Filter by queue name.")
 JOB = Parameter("job", Identifier, "Filter by job id.")
 TAG = Parameter("tag", messages.Tag, "Only jobs that have this tag.")
+TENANT = text_filter("tenant", 1, messages.MAX_TENANT, "Only jobs of this tenant.")
 TASK = Parameter("task", messages.TaskName, "Only jobs of this task.")
 LIMIT = Parameter("limit", messages.Limit, "Maximum number of items.", default=DEFAULT_LIMIT)
 CURSOR = Parameter(
@@ -141,6 +142,11 @@ class QueryString(dict[str, str]):
     def tag(self) -> str | None:
         """Parse `tag`, a job tag."""
         return self._name("tag", messages.MAX_TAG)
+
+    def tenant(self) -> str | None:
+        """Parse `tenant`, in the spelling in which it is stored."""
+        text = self.text(TENANT)
+        return None if text is None else messages.tenant_text(text)
 
     def task(self) -> str | None:
         """Parse `task`, a task name."""

@@ -13,7 +13,7 @@ from timeball.cluster.state.schema import definitions, operations, workflows
 def test_new_job_struct_field_order_matches_what_create_unpacks():
     expected = (
         "queue payload first_ms delay_ms timetable priority partition_key retry timeout_ms"
-        " idempotency_key fingerprint options key_rule"
+        " idempotency_key fingerprint options key_rule tenant"
     )
     assert " ".join(operations.NewJob.__struct_fields__) == expected
 
@@ -25,6 +25,7 @@ def test_job_request_field_order_matches_what_the_parser_unpacks():
         " idempotency expires_at"
     )
     assert " ".join(fields[: parser._FIRST_OPTION]) == expected
+    assert fields[parser._TENANT :] == ("tenant", "derived")
     assert not any(msgspec.structs.astuple(messages.NewJob())[parser._FIRST_OPTION :])
 
 

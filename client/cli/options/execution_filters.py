@@ -29,6 +29,7 @@ TASK = option("--task", 'Only executions of this task ("" for no task).')
 COMMON = (
     QUEUE,
     TASK,
+    option("--tenant", "Only executions of this tenant."),
     repeatable(
         "--arg NAME=VALUE",
         "Only executions with this argument, such as order=1042 or customer.id=7.",

@@ -392,6 +392,7 @@ async def _as_of_run(call: ApiCall, job: Job) -> Job:
         retry=definition.retry,
         priority=definition.priority,
         partition_key=job.partition_key,
+        tenant=job.tenant,
         timeout_ms=definition.timeout_ms,
         idempotency_key=job.idempotency_key,
         executions=Runs(),

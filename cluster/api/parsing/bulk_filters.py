@@ -53,5 +53,5 @@ def _conditions(wanted: messages.BulkFilter) -> dict[str, str]:
                 raise InvalidRequest.at(f"filter.{name}", hint)
             conditions[name] = render_timestamp(time_ms)
         elif value is not None:
-            conditions[name] = value
+            conditions[name] = str(value)  # a tenant may be an integer
     return conditions

@@ -136,7 +136,7 @@ NO_EXPIRY = "not allowed for a debounced job, because it would drop the submits 
 
 
 def parse_debounce(
-    spec: messages.NewJob, payload: Any, called: str, prefix: str
+    spec: messages.NewJob, payload: Any, called: str, tenant: str, prefix: str
 ) -> definitions.Debounce:
     """Convert the setting of a job that has one. `called` is the task that the payload calls.
 
@@ -164,6 +164,8 @@ def parse_debounce(
     # The digest identifies the submits that are merged. With the task in it, two tasks that choose
     # the same key stay apart.
     digest = fingerprint(task, debounce.key, values)
+    if tenant:  # a merge would drop the submit of one of two tenants
+        digest = fingerprint(digest, tenant)
     max_wait_ms = debounce.max_wait_ms or 0
     return definitions.Debounce(digest, debounce.delay_ms, max_wait_ms, debounce.key, paths)
 

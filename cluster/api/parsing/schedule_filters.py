@@ -13,12 +13,13 @@ from timeball.cluster.health.schedule_scan import HEALTH_US, ScheduleScan
 from timeball.cluster.schedule.coming_runs import next_due_ms
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.queries import ALWAYS
-from timeball.cluster.wire.query import QUEUE, TAG, TASK, Parameter
+from timeball.cluster.wire.query import QUEUE, TAG, TASK, TENANT, Parameter
 
 FILTERS = (
     QUEUE,
     TASK,
     TAG,
+    TENANT,
     Parameter("state", messages.ScheduleState, "Filter by state."),
     Parameter("health", messages.HealthFilter, "`unhealthy` is late, failing or blocked."),
     Parameter(
@@ -46,6 +47,7 @@ class ScheduleFilter:
         self._queue = query.queue()
         self._task = query.task()
         self._tag = query.tag()
+        self._tenant = query.tenant()
         self._state = query.choice("state", get_args(messages.ScheduleState))
         self._search = query.get("search", "").lower()
         # A job's name is the given one after a queue, perhaps shortened with a hash. It is computed
@@ -60,6 +62,7 @@ class ScheduleFilter:
         return (
             (not self._search or self._matches_name(job))
             and self._queue in (None, job.queue)
+            and self._tenant in (None, job.tenant)
             and self._task in (None, job.options.task)
             and (self._tag is None or self._tag in job.options.tags)
             and (self._state is None or self._state == state_of(job))

@@ -44,6 +44,7 @@ from timeball.cluster.state.model.records import (
     ExecutionState,
     Origin,
     Outcome,
+    definition_of,
     options_of,
     origin_of,
     payload_of,
@@ -69,6 +70,7 @@ _OUTCOME_NAMES: Final[dict[Outcome, Any]] = api_names(Outcome, messages.OutcomeN
     Outcome.SUSPENDED: "released"
 }
 # Module constants: an attribute of another module would be looked up on each use.
+DEFAULT_PRIORITY: Final[int] = messages.DEFAULT_PRIORITY
 _Delivery: Final = messages.Delivery
 _NO_ERROR: Final = AttemptError()
 _ORIGIN_NAMES: Final = api_names(Origin, messages.OriginName)
@@ -139,6 +141,7 @@ def execution_view(
         job_id=str(job.id),
         queue=queue_of(execution),
         task=options_of(execution).task,
+        tenant=job.tenant or None,
         state=execution_state(execution),
         reason=execution.reason,
         origin=origin,
@@ -179,8 +182,12 @@ def deliveries(
     now_ms: Callable[[], int],
     caller: Caller | None = None,
     loads_values: bool = False,
+    passes_on: bool = True,
 ) -> list[messages.Delivery]:
-    """Render granted leases for their worker. Consecutive ones usually share time and policy."""
+    """Render granted leases for their worker. Consecutive ones usually share time and policy.
+
+    Without `passes_on` they hide the priority and the key, so that no worker sends `derived`.
+    """
     rendered: list[messages.Delivery] = []
     contexts = StepContexts(form, loads_values) if steps_by_job else None
     groups: dict[object, int] = {}
@@ -224,6 +231,11 @@ def deliveries(
             0 if batch is None else _batch_group(execution, groups),
             time_zone_of(execution),
             previous_success_of(execution),
+            None,
+            0,
+            execution.job.tenant,
+            definition_of(execution).priority if passes_on else DEFAULT_PRIORITY,
+            execution.job.partition_key if passes_on else "",
         )
         if step is not None:
             delivery = with_schedule(delivery, execution, step)

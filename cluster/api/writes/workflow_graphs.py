@@ -19,7 +19,7 @@ from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.encoding.codec import fingerprint
 from timeball.cluster.api.encoding.payloads import decode_value
 from timeball.cluster.api.errors.rejections import refusal_error
-from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
+from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob, stated_fields
 from timeball.cluster.api.parsing.tasks import called_task, split_app, without_headers, without_mark
 from timeball.cluster.runtime.inline_future import InlineFuture
 from timeball.cluster.runtime.time_slice import TimeSlice
@@ -64,8 +64,11 @@ async def parse_graph(
     *,
     hashed: bool = False,
     ignore_headers: bool = False,
+    tenant: str = "",
 ) -> ParsedGraph:
     """Check and convert steps. Errors name the step.
+
+    A step that states no tenant gets that of its parents if they have just one, or else `tenant`.
 
     Raises InvalidRequest, TooLarge, NotFound or PermissionDenied.
     """
@@ -80,7 +83,7 @@ async def parse_graph(
     _check_size(edges, workflows.MAX_GRAPH_EDGES, "names in `after`")
     parents = await _parents_of(names, specs, time_slice)
     order = await _parents_first(names, parents, time_slice)
-    builder = _Builder(call, len(names), hashed, ignore_headers)
+    builder = _Builder(call, len(names), hashed, ignore_headers, tenant=tenant)
     for count, given in enumerate(order):
         slow = builder.add(given, names[given], specs[given], parents[given])
         if (slow or count % _STEPS_PER_CLOCK_CHECK == 0) and _is_over(time_slice):
@@ -181,7 +184,12 @@ def parse_one_shot(
 class _Builder:
     """Converts steps whose parents it has converted before."""
 
-    def __init__(self, call: ApiCall, count: int, hashed: bool, ignore_headers: bool) -> None:
+    def __init__(
+        self, call: ApiCall, count: int, hashed: bool, ignore_headers: bool, tenant: str
+    ) -> None:
+        self._tenant = tenant
+        self._tenants: dict[int, str] = {}
+        """Of the steps that have one, by position in the request."""
         self._call = call
         self._parser = JobParser(call)
         self._hashed = hashed
@@ -212,8 +220,12 @@ class _Builder:
             raise InvalidRequest.at(f"{prefix}when", detail)
         if self._hashed:  # so that it is decoded only once
             spec = replace(spec, payload=decode_value(spec.payload, "payload", prefix))
+        tenants = {self._tenants[parent] for parent in parents if parent in self._tenants}
+        self._parser.inherited_tenant = tenants.pop() if len(tenants) == 1 else self._tenant
         parsed = parse_one_shot(self._call, self._parser, spec, prefix)
         job = parsed.job
+        if job.tenant:
+            self._tenants[given] = job.tenant
         after = tuple([self._places[parent] for parent in parents])
         self._places[given] = self._count
         self._count += 1
@@ -241,7 +253,8 @@ def _digest_of(
     compared = job.options and replace(job.options, task=spec.task, app="", on_end=None)
     options = None if compared is None else compared.stored()
     timing = (job.first_ms, job.delay_ms, job.timeout_ms, canonical_settings(job.retry))
-    placing = (job.queue, job.priority, job.partition_key, canonical_settings(options))
+    priority, partition_key, tenant = stated_fields(spec)
+    placing = (job.queue, priority, partition_key, canonical_settings(options), *tenant)
     payload = spec.payload
     if called_task(payload):
         payload = without_mark(

@@ -41,6 +41,7 @@ def _entries_of(rows: list[Row]) -> hashing.Entries:
         or RETRIED in row.labels
     ]
     labels = {job.idempotency_key for job in jobs} | {job.partition_key for job in jobs}
+    labels.update([job.tenant for job in jobs])
     for options in filter(None, {job.options for job in jobs}):
         labels.update(options.tags, [options.concurrency_key])
     labels.update([row.queue for row in rows])
@@ -91,4 +92,5 @@ def _content_of(row: Row) -> Content:
         names=[*names, *tags],
         errors=[text for error in errors for text in (error.error_type, error.message)],
         queue=row.queue,
+        tenant=job.tenant,
     )

@@ -78,6 +78,7 @@ class Selection:
             retry=DEFAULT_POLICY,
             priority=new.priority,
             partition_key=new.partition_key,
+            tenant=new.tenant,
             timeout_ms=0,
             idempotency_key="",
             executions=Runs(),

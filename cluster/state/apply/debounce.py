@@ -18,7 +18,7 @@ from timeball.cluster.state.apply.durable.tables import start_deadline
 from timeball.cluster.state.apply.queues import is_draining
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import NOT_RECORDED, Execution
-from timeball.cluster.state.model.sizes import definition_bytes
+from timeball.cluster.state.model.sizes import definition_bytes, string_bytes
 from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.definitions import Debounce, NewJob, RetryPolicy
@@ -47,6 +47,7 @@ def refusal_of_merge(
         return CreateStatus.TOO_MANY_REQUIREMENTS
     key = job.idempotency_key
     growth = definition_bytes(new.payload, new.partition_key, key, policy, options, None) - job.size
+    growth += string_bytes(job.tenant)  # the digest covers it, so it stays
     refusal = budget.refusal(store, job.queue, 0, growth) if growth > 0 else None
     return None if refusal is None else CreateStatus[refusal.name]
 

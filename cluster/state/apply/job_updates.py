@@ -54,7 +54,7 @@ from timeball.cluster.state.model.schedule_records import (
     owner_tag,
     takes_up,
 )
-from timeball.cluster.state.model.sizes import definition_bytes
+from timeball.cluster.state.model.sizes import definition_bytes, string_bytes
 from timeball.cluster.state.model.task_schedules import (
     after_edit,
     changes_place,
@@ -179,6 +179,7 @@ def _replace(store: Store, job: Job, new: NewJob) -> Changed:
         new.priority,
         new.timeout_ms,
         new.timetable,
+        tenant=new.tenant,
     )
     return _change(store, job, change, options.replacing(job.options))
 
@@ -204,7 +205,7 @@ def _change(store: Store, job: Job, change: Change, new_options: Options) -> Cha
     counts = store.queues[job.queue]
     if requires != job.options.requires and not counts.can_add_requirements(requires, store.level):
         return Changed(ChangeStatus.TOO_MANY_REQUIREMENTS, job.id, job.version)
-    refusal = _refusal_of_growth(store, job, definition, options, change.timetable)
+    refusal = _refusal_of_growth(store, job, definition, options, change)
     if refusal is not None:
         return Changed(refusal, job.id, job.version)
     if job.recurrence is None:
@@ -219,15 +220,15 @@ def _change(store: Store, job: Job, change: Change, new_options: Options) -> Cha
 
 
 def _refusal_of_growth(
-    store: Store, job: Job, definition: Definition, options: Options, timetable: Timetable | None
+    store: Store, job: Job, definition: Definition, options: Options, change: Change
 ) -> ChangeStatus | None:
-    size = definition_bytes(
+    size = string_bytes(_tenant(job, change)) + definition_bytes(
         definition.payload,
         job.partition_key,
         job.idempotency_key,
         definition.retry,
         options,
-        timetable or job.timetable,
+        change.timetable or job.timetable,
     )
     # An edit that does not grow the job is allowed even in a full queue.
     return budget.refusal(store, job.queue, 0, size - job.size) if size > job.size else None
@@ -243,6 +244,7 @@ def _definition(store: Store, job: Job, change: Change) -> Definition | None:
         retry is None
         or len(payload) > bounds.MAX_PAYLOAD_BYTES
         or priority >= PRIORITIES
+        or len(_tenant(job, change)) > bounds.MAX_KEY_CHARS
         or timeout_ms > bounds.MAX_DURATION_MS
         or not 0 <= change.first_ms <= bounds.MAX_TIME_MS
         or change.delay_ms > bounds.MAX_DURATION_MS
@@ -303,7 +305,7 @@ def _change_one_shot(
     if (
         nominal_ms == execution.nominal_ms
         and options == job.options
-        and not _differs(job, definition)
+        and not _differs(job, definition, change)
     ):
         return ChangeStatus.UNCHANGED
     store.will_change(execution)
@@ -325,6 +327,7 @@ def _change_one_shot(
         store.events.of_execution(execution, EventKind.CREATED)
         start_deadline(store, execution)
     _define(store, job, definition, options)
+    job.tenant = _tenant(job, change)
     store.recharge_job(job)
     if expires_by(execution, max(execution.due_ms, store.log_time_ms)):
         skip_as_expired(store, execution, TransitionEvent.SKIP)
@@ -343,7 +346,7 @@ def _change_recurring(
     replanned = timetable != recurrence.timetable
     kept = definition.with_options(job.options).at_level(store.level)
     has_other_options = definition.with_options(options).at_level(store.level) != kept
-    redefined = _differs(job, definition) or has_other_options
+    redefined = _differs(job, definition, change) or has_other_options
     # An edit that changes nothing still makes the leader try a parked schedule again.
     if not (replanned or redefined or recurrence.parked):
         if options == job.options:
@@ -361,6 +364,7 @@ def _change_recurring(
         run_definitions.before_edit(store, job, recurrence, definition.payload)
     has_new_steps = options.workflow != job.options.workflow
     _define(store, job, definition, options)
+    job.tenant = _tenant(job, change)
     store.unplan(job)
     if replanned:
         _replan(store, job, recurrence, timetable)
@@ -407,12 +411,17 @@ def _replan(store: Store, job: Job, recurrence: Recurrence, timetable: Timetable
         begin_turn(store, execution)
 
 
-def _differs(job: Job, definition: Definition) -> bool:
-    return (job.payload, job.retry, job.priority, job.timeout_ms) != (
+def _tenant(job: Job, change: Change) -> str:
+    return job.tenant if change.tenant is None else change.tenant
+
+
+def _differs(job: Job, definition: Definition, change: Change) -> bool:
+    return (job.payload, job.retry, job.priority, job.timeout_ms, job.tenant) != (
         definition.payload,
         definition.retry,
         definition.priority,
         definition.timeout_ms,
+        _tenant(job, change),
     )
 
 

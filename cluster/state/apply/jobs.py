@@ -53,7 +53,12 @@ from timeball.cluster.state.model.records import (
     Runs,
 )
 from timeball.cluster.state.model.schedule_records import copy_record, go_on_from
-from timeball.cluster.state.model.sizes import EXECUTION_BYTES, own_bytes, settings_bytes
+from timeball.cluster.state.model.sizes import (
+    EXECUTION_BYTES,
+    own_bytes,
+    settings_bytes,
+    string_bytes,
+)
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
@@ -88,6 +93,7 @@ _Fields: TypeAlias = tuple[
     bytes,
     Options | None,
     KeyRule | None,
+    str,
 ]
 """The fields of `NewJob` by position. Compiled code reads a tuple faster than a struct."""
 
@@ -202,7 +208,7 @@ def create(
     of that name has left. A job that takes it up has no first run: the planner goes on from there.
     """
     fields: _Fields = astuple(new)
-    queue, _, first_ms, delay_ms, _, _, partition_key, _, _, key, _, _, key_rule = fields
+    queue, _, first_ms, delay_ms, _, _, partition_key, _, _, key, _, _, key_rule, tenant = fields
     if key:
         known = holder_of_key(store, new)
         if known is not None:
@@ -228,7 +234,7 @@ def create(
         key_size = 0
         is_at_quota = refusal is ChangeStatus.OVER_QUOTA  # which leaves keys out
         if store.level >= feature_levels.KEY_COSTS and not is_at_quota:
-            key_size = store.key_costs.growth(queue, partition_key, settings.options)
+            key_size = store.key_costs.growth(queue, partition_key or tenant, settings.options)
         refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES + key_size)
     if refusal is None and settings.reaction_queue:
         # The reaction cannot be refused when the job ends, so its queue must have room now.
@@ -248,7 +254,7 @@ def create(
 def create_accepted(store: Store, new: NewJob) -> Execution:
     """Create a step's or follow-up's job, which was checked earlier and cannot be refused now."""
     fields: _Fields = astuple(new)
-    queue, _, first_ms, delay_ms, _, _, _, retry, _, _, _, options, _ = fields
+    queue, _, first_ms, delay_ms, _, _, _, retry, _, _, _, options, _, _ = fields
     settings = _Settings(store, retry, options)
     waiting = _merge_target(store, queue, settings)
     if waiting is not None:
@@ -393,8 +399,8 @@ def _first_nominal(store: Store, known: IdempotencyKey) -> int:
 
 
 def _size_of(fields: _Fields, settings: _Settings) -> int:
-    _, payload, _, _, timetable, _, partition_key, _, _, key, _, _, _ = fields
-    return own_bytes(payload, partition_key, key, timetable) + settings.size
+    _, payload, _, _, timetable, _, partition_key, _, _, key, _, _, _, tenant = fields
+    return own_bytes(payload, partition_key, key, timetable) + string_bytes(tenant) + settings.size
 
 
 def _add_job(
@@ -421,6 +427,7 @@ def _add_job(
         fingerprint,
         _,
         key_rule,
+        tenant,
     ) = fields
     options = settings.options
     due_ms = nominal_ms
@@ -437,6 +444,7 @@ def _add_job(
         # A one-shot job needs no collection: its execution replaces this shared placeholder.
         executions=NO_EXECUTIONS if timetable is None else Runs(),
         options=options,
+        tenant=tenant,
     )
     job.size = size
     if timetable is not None:
@@ -507,6 +515,7 @@ def _is_valid(store: Store, fields: _Fields, settings: _Settings) -> bool:
         fingerprint,
         _,
         key_rule,
+        tenant,
     ) = fields
     if key_rule is not None and not (
         key and is_valid_key_rule(key_rule, store.settings.idempotency_max_window_ms)
@@ -528,6 +537,7 @@ def _is_valid(store: Store, fields: _Fields, settings: _Settings) -> bool:
         and 0 <= priority < PRIORITIES
         # Most jobs have none of these.
         and (not partition_key or len(partition_key) <= bounds.MAX_KEY_CHARS)
+        and (not tenant or len(tenant) <= bounds.MAX_KEY_CHARS)
         and (not key or len(key) <= bounds.MAX_KEY_CHARS)
         and (not fingerprint or len(fingerprint) <= bounds.MAX_FINGERPRINT_BYTES)
         and (timetable is None or is_valid_timetable(timetable))

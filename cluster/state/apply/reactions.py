@@ -14,21 +14,25 @@ from __future__ import annotations
 from typing import Any, Final
 
 from msgspec import Raw, msgpack
+from msgspec.structs import replace
 
 from timeball.cluster.state.model.expiry import EXPIRED
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
     Job,
+    definition_of,
     options_of,
     payload_of,
 )
 from timeball.cluster.state.model.sizes import reaction_bytes
 from timeball.cluster.state.model.workflows import ID_PREFIX, SKIPPED, Subgraph
-from timeball.cluster.state.schema.definitions import Options, Reaction
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.definitions import NewJob, Options, Reaction
 from timeball.cluster.state.store import Store
 
 _MAX_MESSAGE_CHARS: Final = 500
+_DEFAULT_PRIORITY: Final = NewJob("", b"").priority
 _COPIED: Final = ("args", "headers", "types", "sensitive")
 _FIRST_KEY: Final = msgpack.encode("ending")
 _decode_map: Final = msgpack.Decoder(dict[str, Raw]).decode
@@ -53,7 +57,9 @@ def execution_ended(store: Store, execution: Execution, reaction: Reaction) -> N
         if attempt.error is not None and execution.state is not ExecutionState.SUCCEEDED:
             ending["error_type"] = attempt.error.error_type
             ending["message"] = attempt.error.message[:_MAX_MESSAGE_CHARS]
-    owe(store, reaction, _payload(reaction, payload_of(execution), ending))
+    payload = _payload(reaction, payload_of(execution), ending)
+    priority = definition_of(execution).priority
+    owe(store, _inheriting(store, reaction, job, priority), payload)
 
 
 def _was_offered(store: Store, run: Execution) -> bool:
@@ -70,7 +76,18 @@ def step_ended(store: Store, subgraph: Subgraph, place: int, reason: str) -> Non
     state = "skipped" if subgraph.states[place] == SKIPPED else "cancelled"
     ending = _ending(store, new.queue, new.options, state, reason)
     ending["workflow_id"] = f"{ID_PREFIX}{subgraph.workflow.id}"
-    owe(store, new.options.on_end, _payload(new.options.on_end, new.payload, ending))
+    reaction = _inheriting(store, new.options.on_end, new, new.priority)
+    owe(store, reaction, _payload(reaction, new.payload, ending))
+
+
+def _inheriting(store: Store, reaction: Reaction, ended: Job | NewJob, priority: int) -> Reaction:
+    """Give a reaction the ended job's tenant, and its priority and key unless it has its own."""
+    if store.level < feature_levels.TENANTS:
+        return reaction
+    if reaction.priority == _DEFAULT_PRIORITY:
+        reaction = replace(reaction, priority=priority)
+    key = reaction.partition_key or ended.partition_key
+    return replace(reaction, partition_key=key, tenant=ended.tenant)
 
 
 def owe(store: Store, reaction: Reaction, payload: bytes) -> None:

@@ -139,6 +139,7 @@ def _copy(job: Job, payload: bytes, with_record: bool) -> Job:
         retry=job.retry,
         priority=job.priority,
         partition_key=job.partition_key,
+        tenant=job.tenant,
         timeout_ms=job.timeout_ms,
         idempotency_key="",
         executions=Runs(),

@@ -57,12 +57,12 @@ class KeyCosts:
         """Count an unfinished execution, and charge its queue if it is the first of its kind."""
         job = execution.job
         options = job.options
-        if not (job.partition_key or options.concurrency_key or options.limits or options.batch):
+        if not (job.partition or options.concurrency_key or options.limits or options.batch):
             return
-        name = _name_of(job.queue, job.partition_key, options)
+        name = _name_of(job.queue, job.partition, options)
         kind = self._by_name.get(name)
         if kind is None:
-            size = key_bytes(job.partition_key, options)
+            size = key_bytes(job.partition, options)
             # A limit or a batch without a key has one lane for all its jobs, which is not charged.
             if not size:
                 return

@@ -895,6 +895,7 @@ JobRecord: Any = layout(
     ("recurrence", "RecurrenceRecord | None"),
     ("execution", "ExecutionRecord | None"),  # of a one-shot job
     ("delay_ms", "int", NOT_RECORDED),  # feature level 2
+    ("tenant", "str", ""),  # feature level 23
 )
 
 
@@ -924,6 +925,7 @@ class Job:
         executions: Runs,
         recurrence: Recurrence | None = None,
         options: Options = NO_OPTIONS,
+        tenant: str = "",
     ) -> None:
         """Create an active job at version 1."""
         self.id = id
@@ -932,6 +934,8 @@ class Job:
         self.created_ms = created_ms
         self.retry = retry
         self.partition_key = partition_key
+        # It is no option, so that the jobs of all tenants share one `Options`.
+        self.tenant = tenant
         self.timeout_ms = timeout_ms
         self.idempotency_key = idempotency_key
         # A job and its execution refer to each other, and the garbage collector sees neither.
@@ -974,6 +978,8 @@ class Job:
             schedule,
             None if isinstance(executions, Runs) else executions.stored(),
         )
+        if self.tenant:
+            return (*fields, self.delay_ms, self.tenant)
         return fields if self.delay_ms == NOT_RECORDED else (*fields, self.delay_ms)
 
     @staticmethod
@@ -993,6 +999,7 @@ class Job:
             NO_EXECUTIONS if recurrence is None else Runs(),
             None if recurrence is None else Recurrence.from_record(recurrence, record.id),
             record.options or NO_OPTIONS,
+            record.tenant,
         )
         job.state = record.state
         job.version = record.version
@@ -1010,6 +1017,11 @@ class Job:
             recurrence.triggered_ms = min(recurrence.triggered_ms, now_ms)
             recurrence.immediate_ms = min(recurrence.immediate_ms, now_ms)
             recurrence.succeeded_ms = min(recurrence.succeeded_ms, now_ms)
+
+    @property
+    def partition(self) -> str:
+        """The key under which it takes turns in its queue; "" for none."""
+        return self.partition_key or self.tenant
 
     @property
     def timetable(self) -> Timetable | None:

@@ -109,14 +109,15 @@ def string_bytes(text: str) -> int:
 
 def job_bytes(job: Job) -> int:
     """Return the size of a job without its executions. `Job.size` caches it."""
-    return definition_bytes(
+    return string_bytes(job.tenant) + definition_bytes(
         job.payload, job.partition_key, job.idempotency_key, job.retry, job.options, job.timetable
     )
 
 
 def new_job_bytes(new: NewJob) -> int:
     """Return the size that a job will have with its first execution."""
-    return EXECUTION_BYTES + definition_bytes(
+    size = EXECUTION_BYTES + string_bytes(new.tenant)
+    return size + definition_bytes(
         new.payload,
         new.partition_key,
         new.idempotency_key,
@@ -134,7 +135,7 @@ def definition_bytes(
     options: Options,
     timetable: Timetable | None,
 ) -> int:
-    """Return the size of a job with these parts."""
+    """Return the size of a job with these parts, and without a tenant."""
     return own_bytes(payload, partition_key, key, timetable) + settings_bytes(retry, options)
 
 
@@ -185,6 +186,7 @@ def settings_bytes(retry: RetryPolicy, options: Options) -> int:
 def reaction_bytes(reaction: Reaction) -> int:
     """Return the size of the settings of a reaction's job."""
     size = _STRUCT + string_bytes(reaction.queue) + string_bytes(reaction.partition_key)
+    size += string_bytes(reaction.tenant)
     return size + settings_bytes(reaction.retry or DEFAULT_POLICY, reaction.options)
 
 

@@ -25,6 +25,7 @@ _WITH_VALUES: Final = (
     "text",
     "arg",
     "tag",
+    "tenant",
     "idempotency_key",
     "partition_key",
     "concurrency_key",

@@ -159,9 +159,10 @@ class NotificationRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def stored(self) -> NotificationRule:
         """Return the rule for a snapshot. Job options after level 6 are left out while unused."""
         job = self.definition.job
-        if job.options is None:
-            return self
         # The release of level 6 writes eight options, defaults included. All releases must write
         # the same bytes for the same state, so this cannot be `Options.stored` alone.
-        fields = astuple(job.options)[: max(len(job.options.stored()), _LEVEL_6_OPTIONS)]
-        return replace(self, definition=replace(self.definition, job=replace(job, options=fields)))
+        if job.options is not None:
+            options = astuple(job.options)[: max(len(job.options.stored()), _LEVEL_6_OPTIONS)]
+            job = replace(job, options=options)
+        fields = astuple(job)[:-1]  # a rule's job has no tenant
+        return replace(self, definition=replace(self.definition, job=fields))

@@ -101,6 +101,7 @@ class JobLoader:
         # Decoding gives each record its own copies. Without sharing, a loaded state would take more
         # memory than the one that was saved.
         job.partition_key = self._share(job.partition_key)
+        job.tenant = self._share(job.tenant)
         job.size = job_bytes(job)
         job.options = self._store.share_options(job.options)
         if job.recurrence is not None:

@@ -75,6 +75,7 @@ async def get_delivery(call: ApiCall) -> messages.Delivery:
         idempotency_key=state.identities.key_of(execution, execution_id),
         payload=render_value(masked_call(payload) if masked else payload, form),
         task=job.options.task,
+        tenant=job.tenant,
         step=step,
         durable=durable,
     )

@@ -102,6 +102,7 @@ def leave_unread(store: Store, execution: Execution) -> None:
         payload=job.payload,
         priority=job.priority,
         partition_key=job.partition_key,
+        tenant=job.tenant,
         retry=job.retry,
         timeout_ms=job.timeout_ms,
         idempotency_key=job.idempotency_key,
