@@ -160,7 +160,7 @@ class Gatekeeper:
         size = batch_size(execution)
         batch = options_of(execution).batch
         shared = None if size == 1 else (batch, size, timeout_of(execution))
-        partition = job.partition_key
+        partition = job.partition
         if batch is not None and size > 1:
             key = key if by_key else ""
             partition = batch.key  # a lane for each partition key would make the batches small

@@ -137,7 +137,7 @@ class ReadyWork:
         for execution in executions:
             job = execution.job
             queues[job.queue] = None
-            key = job.partition_key
+            key = job.partition
             # Needs and concurrency keys come from the options, and a pinned version from the table.
             is_plain = job.options is NO_OPTIONS and execution.table is None
             if is_plain:
