@@ -34,7 +34,7 @@ async def test_a_page_shows_audit_entries_as_text_and_reveals_nothing(admin, cli
     await expect(admin.page.get_by_text("7 of cancelJob by ci, from")).to_be_visible()
     assert await admin.serious_findings() == []
     async with admin.page.expect_download() as download:
-        await admin.click("Export the matching entries")
+        await admin.click("Export JSON of the matching entries")
     lines = (await (await download.value).path()).read_text().splitlines()
     assert [json.loads(line)["action"] for line in lines] == ["pauseExecution"]
     await admin.page.unroute_all(behavior="wait")

@@ -137,9 +137,9 @@ async def test_a_declared_task_gets_a_form_from_its_schema(tab, client, shared_c
     await tab.go("executions")
     await tab.click("Run a task")
     await fill("[1]")
-    await expect(dialog.get_by_label("card", exact=True)).to_have_attribute("type", "password")
+    await expect(dialog.get_by_label("card", exact=True)).to_have_class("secret")
     await tab.click("Submit job")
-    await expect(dialog).to_contain_text("args.items.0")
+    await expect(dialog).to_contain_text("items, at 0: ")
     assert await tab.serious_findings() == []
     await fill('["tea"]')
     await tab.click("Submit job")

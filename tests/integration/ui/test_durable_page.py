@@ -286,9 +286,11 @@ async def test_an_operator_starts_a_job_with_a_message_and_asks_it(admin, client
     entries = {"Task": "account", "Queue": "asked", "Key": "ann", "Message name": "open"}
     for label, text in entries.items():
         await dialog.get_by_label(label, exact=True).fill(text)
+    await dialog.get_by_label("Message value").fill("null")
     await admin.click("Submit job")
     await admin.click("Ask")
     await dialog.get_by_label("Name").fill("balance")
+    await dialog.get_by_label("Value").fill("null")
     await admin.click("Send request")
 
     [held] = (await client.claim(worker="w", queue="asked", wait_ms=20_000)).executions

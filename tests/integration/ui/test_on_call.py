@@ -196,7 +196,7 @@ async def test_lists_on_a_phone_tell_rows_apart_and_mask_sensitive_arguments(
     assert await tab.serious_findings() == []
     await expect(rows(tab)).to_have_count(len(orders))
     async with tab.page.expect_download() as download:
-        await tab.click("Export")
+        await tab.click("Export JSON")
     lines = (await (await download.value).path()).read_text("utf-8").splitlines()
     assert [json.loads(line)["payload"]["args"]["card"] for line in lines] == ["***"] * len(orders)
 
@@ -224,6 +224,8 @@ async def test_bulk_actions_count_confirm_and_change_only_the_matches(admin, clu
     await expect(dialog).to_contain_text("1 left alone. They are runs of a schedule.")
     assert await admin.serious_findings() == []
     assert await current("queue") == ["mail"] * 4
+    await admin.click("Move 3 executions")
+    await dialog.get_by_label("Do it anyway").check()
     await admin.click("Move 3 executions")
     await admin.shows("3 moved, 1 left alone")
     await admin.shows("They are runs of a schedule.")
@@ -345,6 +347,8 @@ async def test_a_version_is_drained_and_its_stuck_runs_are_moved(admin, client):
     await admin.click("Move runs version shop@1")
     await admin.page.get_by_label("To version").fill("shop@2")
     await admin.click("Move")
+    await admin.page.get_by_label("Do it anyway").check()
+    await admin.click("Move")
     await admin.shows("Moved 1 to shop@2.")
     assert await admin.serious_findings() == []
     await admin.go(f"executions/{job.execution_id}")
@@ -384,7 +388,7 @@ async def test_user_can_create_test_edit_and_delete_a_notification_rule(admin, c
     await dialog.get_by_label("Tasks").fill(f"audit.*, {MARKUP}")
     await dialog.get_by_label("To", exact=True).fill("nobody at all")
     await admin.click("Save")
-    await expect(dialog.get_by_role("alert")).to_contain_text("expected a plain address")
+    await expect(dialog.get_by_role("alert")).to_contain_text("To: expected a plain address")
     admin.allow_failed_requests("400|422")
     assert await admin.serious_findings() == []
     await dialog.get_by_label("To", exact=True).fill("ops@example.com")

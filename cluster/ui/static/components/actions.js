@@ -20,7 +20,8 @@ import { Store, useStore } from "../lib/store.js";
 import { cloneElement } from "../vendor/preact.js";
 import { useLayoutEffect, useRef, useState } from "../vendor/preact-hooks.js";
 import { conflictNotice, enter, fieldOf, inputOf } from "./conflicts.js";
-import { formValues } from "./forms.js";
+import { inputProblem } from "./form-problems.js";
+import { submittedValues } from "./forms.js";
 import { notice } from "./layout.js";
 
 /** @import {View} from "../lib/html.js" */
@@ -234,8 +235,12 @@ function Dialog({ title, confirm, danger, wide, submit, seen, earlier, children 
   /** @param {unknown} error */
   async function fail(error) {
     if (!element.current?.open) return toastFailure(error);
-    if (seen && isConflict(error)) await reopen(seen).catch(fail);
-    else setStatus({ busy: false, problem: notice("bad", failureText(error, true)) });
+    if (seen && isConflict(error)) {
+      await reopen(seen).catch(fail);
+      return;
+    }
+    const ofInput = isConflict(error) ? undefined : inputProblem(error, form.current);
+    setStatus({ busy: false, problem: ofInput ?? notice("bad", failureText(error, true)) });
   }
 
   /** @param {SubmitEvent} event */
@@ -244,7 +249,7 @@ function Dialog({ title, confirm, danger, wide, submit, seen, earlier, children 
     if (busy || !submit) return;
     setStatus({ busy: true, problem: undefined });
     perform(async () => {
-      const report = await submit(formValues(event));
+      const report = await submit(submittedValues(event));
       close();
       return report;
     }, fail);

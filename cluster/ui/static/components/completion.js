@@ -124,6 +124,6 @@ export function nameField(label, name, value, kind, attributes = {}) {
       .map((one) => ({ name: one, before: one }));
   return html`<div class="field">
     <label for="name-${name}"><span>${label}</span></label>
-    <${Combobox} id="name-${name}" name=${name} defaultValue=${value ?? ""} suggest=${suggest} ...${attributes} />
+    <${Combobox} id="name-${name}" name=${name} data-label=${label} defaultValue=${value ?? ""} suggest=${suggest} ...${attributes} />
   </div>`;
 }

@@ -1,40 +1,112 @@
-/** Labelled form fields. They keep their own values, so a live update never disturbs typing. */
+/**
+ * Labelled form fields. They keep their own values, so a live update never disturbs typing.
+ *
+ * A form stores what was typed, or says why not. So a function that reads a field throws rather
+ * than fall back to a default. The option `api` lists the fields of the request that a control
+ * fills, if they are not its name: the node's errors then get its label.
+ */
 
 import { TIME_UNITS } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { isObject } from "../lib/json.js";
 import { href, navigate, route } from "../lib/router.js";
+import { fromInput, toInput, zoneName } from "../lib/time.js";
 import { useState } from "../vendor/preact-hooks.js";
+import { doubt, InputError } from "./form-problems.js";
+
+/** @typedef {Record<string, unknown> & {hint?: string, api?: string}} Options And attributes. */
+
+/** @param {Event} event */
+function formOf(event) {
+  return /** @type {HTMLFormElement} */ (/** @type {HTMLElement} */ (event.target).closest("form"));
+}
 
 /**
- * Returns the values of the form that an event occurred in.
+ * Returns the values of the form that an event occurred in. Spaces that were typed or pasted around
+ * a line are dropped, except in a field that is `exact`.
  * @param {Event} event
  * @returns {Record<string, string>}
  */
 export function formValues(event) {
-  const form = /** @type {HTMLElement} */ (event.target).closest("form") ?? undefined;
-  return Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, String(value)]));
+  const form = formOf(event);
+  const values = Object.fromEntries([...new FormData(form)].map(([name, one]) => [name, `${one}`]));
+  for (const { type, name, value, defaultValue, dataset } of form.querySelectorAll("input")) {
+    if (type === "text" && value !== defaultValue && !dataset.exact) values[name] = value.trim();
+  }
+  return values;
 }
 
 /**
+ * Like `formValues`, for a change. A key may end with a space, but one is rarely meant to.
+ * @param {Event} event
+ */
+export function submittedValues(event) {
+  const values = formValues(event);
+  for (const { value, defaultValue, dataset } of formOf(event).querySelectorAll("input")) {
+    if (dataset.exact && value !== defaultValue && value !== value.trim()) {
+      const text = `“${value}” begins or ends with a space, so it is not “${value.trim()}”.`;
+      doubt(values, `${dataset.label}: ${text}`);
+    }
+  }
+  return values;
+}
+
+/**
+ * A browser would turn the line breaks into spaces.
+ * @param {ClipboardEvent} event
+ */
+function refuseLines(event) {
+  if (!/[\r\n]/.test(event.clipboardData?.getData("text").trim() ?? "")) return;
+  event.preventDefault();
+  const input = /** @type {HTMLInputElement} */ (event.target);
+  input.setCustomValidity("The pasted text has several lines, but this field takes one.");
+  input.reportValidity();
+  for (const type of ["input", "blur"])
+    input.addEventListener(type, () => input.setCustomValidity(""), { once: true });
+}
+
+/**
+ * @param {string} tag
  * @param {string} label
  * @param {string} name
- * @param {string | number | null | undefined} value
- * @param {Record<string, unknown> & {hint?: string}} [options] A hint, and input attributes.
+ * @param {Options} options
  */
-export function field(label, name, value, { hint, ...attributes } = {}) {
+function labelled(tag, label, name, { hint, api, ...attributes }) {
   const hintId = hint && `hint-${name}`;
   return html`<div class="field">
     <label>
       <span>${label}</span>
-      <input name=${name} defaultValue=${value ?? ""} aria-describedby=${hintId}
+      <${tag} name=${name} data-label=${label} data-api=${api} aria-describedby=${hintId || null}
         autocomplete="off" autocapitalize="off" spellcheck=${false} ...${attributes} />
     </label>
     ${hint && html`<small id=${hintId}>${hint}</small>`}
   </div>`;
 }
 
-/** @typedef {{hint: string, rows: number, object: boolean, optional?: boolean}} JsonOptions */
+/**
+ * @param {string} label
+ * @param {string} name
+ * @param {string | number | null | undefined} value
+ * @param {Options & {exact?: boolean}} [options] `exact` is for a key or a name that may be any text.
+ */
+export function field(label, name, value, { exact, ...options } = {}) {
+  const own = { defaultValue: value ?? "", "data-exact": exact, onPaste: refuseLines };
+  return labelled("input", label, name, { ...own, ...options });
+}
+
+/**
+ * A field for any text, with its line breaks and spaces. It grows with them.
+ * @param {string} label
+ * @param {string} name
+ * @param {string} text
+ * @param {Options} options
+ */
+export function textField(label, name, text, options) {
+  const own = { defaultValue: text, rows: 1, "aria-label": label };
+  return labelled("textarea", label, name, { ...own, ...options });
+}
+
+/** @typedef {{hint: string, rows: number, object: boolean, optional?: boolean, api?: string}} JsonOptions */
 
 /**
  * @param {string} text
@@ -50,7 +122,7 @@ function jsonProblem(text, object) {
 }
 
 /** @param {JsonOptions & {label: string, name: string, text: string}} props */
-function JsonField({ label, name, text, hint, rows, object, optional }) {
+function JsonField({ label, name, text, hint, rows, object, optional, api }) {
   const [problem, setProblem] = useState("");
   const areaOf = (/** @type {Event} */ event) => /** @type {HTMLTextAreaElement} */ (event.target);
   /** @param {Event} event */
@@ -71,6 +143,7 @@ function JsonField({ label, name, text, hint, rows, object, optional }) {
     <label>
       <span>${label}</span>
       <textarea name=${name} class="mono" rows=${rows} defaultValue=${text} aria-label=${label}
+        data-label=${label} data-api=${api}
         aria-invalid=${Boolean(problem)} aria-describedby="hint-${name}" autocapitalize="off"
         spellcheck=${false} required=${!optional} onInput=${onInput} onInvalid=${onInvalid}></textarea>
     </label>
@@ -109,14 +182,11 @@ function options(choices, value) {
  * @param {string} name
  * @param {string | undefined} value
  * @param {Record<string, string>} choices
+ * @param {Options} [more]
  */
-export function choice(label, name, value, choices) {
-  return html`<div class="field">
-    <label>
-      <span>${label}</span>
-      <select name=${name} aria-label=${label}>${options(choices, value)}</select>
-    </label>
-  </div>`;
+export function choice(label, name, value, choices, more = {}) {
+  const children = options(choices, value);
+  return labelled("select", label, name, { "aria-label": label, children, ...more });
 }
 
 /**
@@ -135,24 +205,98 @@ export function checkbox(label, name, checked = false) {
  * @param {string} label
  * @param {string} name
  * @param {number | null | undefined} ms
- * @param {number} [emptyUnitMs] The unit to offer if there is no value.
+ * @param {Options & {emptyUnitMs?: number}} [more] With the unit to offer if there is no value.
  */
-export function durationField(label, name, ms, emptyUnitMs = 1_000) {
+export function durationField(label, name, ms, { emptyUnitMs = 1_000, ...more } = {}) {
   const size = (ms && TIME_UNITS.find(([, each]) => ms % each === 0)?.[1]) || emptyUnitMs;
   const units = Object.fromEntries(TIME_UNITS.map(([unit, each]) => [each, unit]));
+  const attributes = { type: "number", min: 0, step: "any", api: `${name}_ms`, ...more };
   return html`<div class="with-unit">
-    ${field(label, name, ms ? ms / size : "", { type: "number", min: 0, step: "any" })}
+    ${field(label, name, ms == null ? "" : ms / size, attributes)}
     <select name="${name}_unit" aria-label="${label} unit">${options(units, String(size))}</select>
   </div>`;
 }
 
 /**
- * Returns milliseconds, or null if the field is empty.
+ * Returns milliseconds.
  * @param {Record<string, string>} values
  * @param {string} name
  */
 export function durationValue(values, name) {
-  return values[name] ? Math.round(Number(values[name]) * Number(values[`${name}_unit`])) : null;
+  if (!values[name]) throw new InputError(name, "enter an amount");
+  const ms = Number(values[name]) * Number(values[`${name}_unit`]);
+  if (ms > 0 && ms < 1) throw new InputError(name, "enter at least 1 ms");
+  return Math.round(ms);
+}
+
+/**
+ * A date and a time of day in the chosen zone. `timeValue` reads it.
+ * @param {string} label
+ * @param {string} name
+ * @param {string | number | null | undefined} at
+ * @param {Options} [more]
+ */
+export function timeField(label, name, at, more = {}) {
+  const exact = at ? new Date(at).toISOString() : "";
+  return html`<input type="hidden" name="${name}_shown" value=${exact} />
+    ${field(label, name, toInput(exact), { type: "datetime-local", step: 1, ...more })}`;
+}
+
+/**
+ * Returns an ISO 8601 timestamp, or undefined if the field is empty.
+ * @param {Record<string, string>} values
+ * @param {string} name
+ */
+export function timeValue(values, name) {
+  if (!values[name]) return undefined;
+  const typed = `${values[name]}:00`.slice(0, 19); // a browser leaves out zero seconds
+  // The field shows neither milliseconds, nor which of two equal local times is meant.
+  const shown = values[`${name}_shown`];
+  if (toInput(shown) === typed) return shown;
+  if (Number.isNaN(Date.parse(typed))) throw new InputError(name, "enter a year of four digits");
+  const at = fromInput(typed);
+  if (toInput(at) !== typed)
+    throw new InputError(name, `the clocks of ${zoneName()} skip this time`);
+  return at;
+}
+
+/**
+ * The fields of a rate limit. `rateUpdate` reads them.
+ * @param {Api.RateLimit | null | undefined} rate
+ */
+export function rateFields(rate) {
+  const amount = { type: "number", min: 1, placeholder: "No limit" };
+  return html`<div class="pair">
+      ${field("Rate limit", "executions", rate?.executions, { ...amount, api: "rate_limit rate_limit.executions" })}
+      ${durationField("Per", "per", rate?.per_ms ?? 1_000, { api: "rate_limit.per_ms" })}
+    </div>
+    ${field("Burst", "burst", rate?.burst, {
+      ...amount,
+      api: "rate_limit.burst",
+      placeholder: "None: no period exceeds the limit",
+      hint: "Makes the rate an average, with up to this many at once after an idle period.",
+    })}`;
+}
+
+/**
+ * Returns the field `rate_limit` of an update, unless it is as before.
+ * @param {Record<string, string>} values
+ * @param {Api.RateLimit | null | undefined} before
+ * @returns {{rate_limit?: Api.RateLimit | null}}
+ */
+export function rateUpdate(values, before) {
+  const burst = values.burst ? Number(values.burst) : null;
+  if (!values.executions) {
+    if (burst && burst !== before?.burst) throw new InputError("burst", "it needs a rate limit");
+    return before ? { rate_limit: null } : {};
+  }
+  const executions = Number(values.executions);
+  const per_ms = durationValue(values, "per");
+  const isSame =
+    executions === before?.executions &&
+    per_ms === before.per_ms &&
+    burst === (before.burst ?? null);
+  return isSame ? {} : { rate_limit: { executions, per_ms, burst } };
 }
 
 /**

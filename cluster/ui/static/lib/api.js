@@ -179,16 +179,16 @@ export function getVerbatim(target) {
  * Sends a request, and repeats it across a leader change.
  * @param {string} method
  * @param {string} target
- * @param {{body: unknown, headers?: Record<string, string>, isRepeatable: boolean}} options Unless
+ * @param {{body: unknown, headers?: Record<string, string>, isRepeatable: boolean, parse?: typeof parseJson}} options Unless
  *   it is repeatable, it is repeated only while it has certainly had no effect.
  */
-async function requestWithRetries(method, target, { body, headers, isRepeatable }) {
+async function requestWithRetries(method, target, { body, headers, isRepeatable, parse }) {
   const session = endedSessions.value;
   const json = { "Content-Type": "application/json", ...headers };
   let uncertain = false;
   for (let attempt = 1; ; attempt++) {
     try {
-      return await request(target, { method, headers: json, body: toJson(body) });
+      return await request(target, { method, headers: json, body: toJson(body) }, parse);
     } catch (error) {
       if (!(error instanceof ApiError && error.transient)) throw error;
       uncertain ||= error.problem?.outcome !== "not_applied";
@@ -204,10 +204,11 @@ async function requestWithRetries(method, target, { body, headers, isRepeatable 
  * Sends a POST that changes nothing.
  * @param {string} target
  * @param {unknown} body
+ * @param {typeof parseJson} [parse] `parseVerbatim`, for a response that is sent back.
  */
-export async function postQuery(target, body) {
+export async function postQuery(target, body, parse) {
   try {
-    return await requestWithRetries("POST", target, { body, isRepeatable: true });
+    return await requestWithRetries("POST", target, { body, isRepeatable: true, parse });
   } catch (error) {
     if (error instanceof ApiError) error.uncertain = false;
     throw error;

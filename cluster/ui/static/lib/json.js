@@ -77,15 +77,3 @@ export function isObject(value) {
     typeof value === "object" && value !== null && Object.getPrototypeOf(value) === Object.prototype
   );
 }
-
-/**
- * Saves a file with one line of JSON for each record.
- * @param {unknown[]} records
- * @param {string} name
- */
-export function downloadLines(records, name) {
-  const lines = records.map((one) => `${toJson(one)}\n`);
-  const url = URL.createObjectURL(new Blob(lines, { type: "application/x-ndjson" }));
-  Object.assign(document.createElement("a"), { href: url, download: name }).click();
-  setTimeout(() => URL.revokeObjectURL(url), 60_000);
-}

@@ -7,6 +7,8 @@ import { Store } from "./store.js";
 
 /** @typedef {{identity?: Api.Identity, needsKey?: boolean, problem?: string, signOutUrl?: string | null}} Session */
 
+const CA_COMMAND = "export TIMEBALL_CA_FILE=ca.pem  # unless the certificate is from a public CA";
+
 const requiresKey = document.documentElement.dataset.auth === "required";
 export const hasSignOn = document.documentElement.dataset.auth === "sso";
 /** The cluster's URLs, if `timeball ui` serves it. `BASE_URL` then has a secret: never show it. */
@@ -84,7 +86,9 @@ export function connectionCommands() {
   const url = directoryUrl() ?? proxiedUrls ?? BASE_URL.slice(0, -1);
   const quoted = /^[\w@%+=:,./-]+$/.test(url) ? url : `'${url.replaceAll("'", "'\\''")}'`;
   const key = session.value.identity?.key_name ? ["export TIMEBALL_API_KEY=..."] : [];
-  return [`export TIMEBALL_URLS=${quoted}`, ...key];
+  // A page cannot see who has signed the node's certificate.
+  const ca = url.startsWith("https:") ? [CA_COMMAND] : [];
+  return [`export TIMEBALL_URLS=${quoted}`, ...ca, ...key];
 }
 
 /** @typedef {"read" | "submit" | "operate" | "admin"} Role */

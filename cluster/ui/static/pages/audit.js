@@ -7,13 +7,16 @@ import { pager, table } from "../components/table.js";
 import { link, tags, timestamp } from "../components/values.js";
 import { get } from "../lib/api.js";
 import { actionInWords, detailInWords } from "../lib/audit-text.js";
+import { downloadCsv, downloadLines } from "../lib/downloads.js";
 import { plural } from "../lib/format.js";
 import { html } from "../lib/html.js";
-import { downloadLines } from "../lib/json.js";
 import { usePoll } from "../lib/polling.js";
 import { href } from "../lib/router.js";
+import { DAY, dateTime, fromInput, now, zoneName } from "../lib/time.js";
 
 /** @typedef {Record<string, string | undefined>} Filter */
+
+const ANONYMOUS = "Anonymous";
 
 /**
  * Reads on until it has `wanted` entries, because a page of the API may be empty.
@@ -38,25 +41,47 @@ async function search(filter, wanted) {
   return { entries, cursor, dropped };
 }
 
+/**
+ * Reads a time as the table shows it, in the chosen zone, or only its day. The node judges any other.
+ * @param {string | undefined} text
+ */
+function instantOf(text) {
+  const [, day, time = "00:00"] = /^(\d{4}-\d\d-\d\d)(?:[ T]([\d:.]+))?$/.exec(text ?? "") ?? [];
+  return day && Date.parse(`${day}T${time}`) ? fromInput(`${day}T${time}`) : text;
+}
+
+/** @param {Api.AuditEntry} entry */
+function rowOf({ at, actor, action, target, queues, job_ids, detail }) {
+  const lists = { queues: queues.join(" "), job_ids: job_ids.join(" ") };
+  return { time_utc: new Date(at), actor, action, target, ...lists, detail };
+}
+
 /** @param {import("../lib/router.js").Route} route */
 export function AuditPage({ query }) {
   const { actor, action, target, queue, job, at_after, at_before, cursor } = query;
+  // Each filter takes what the table shows.
   const filter = {
-    actor,
+    actor: actor === ANONYMOUS ? "" : actor,
     action: action?.replaceAll(" ", ""),
     target,
     queue,
     job,
-    at_after,
-    at_before,
+    at_after: instantOf(at_after),
+    at_before: instantOf(at_before),
   };
   const polled = usePoll(() => search({ ...filter, cursor }, 100), [href("", "", query)], 10_000);
-  async function download() {
-    const { entries } = await search(filter, Number.POSITIVE_INFINITY);
-    downloadLines(entries, "audit.jsonl");
-    return "Exported the matching entries.";
-  }
-  const time = { placeholder: "2030-01-31T08:00:00Z" };
+  /** @type {(text: string, save: (entries: Api.AuditEntry[]) => void) => unknown} */
+  const exportButton = (text, save) =>
+    actionButton(text, "of the matching entries", async () => {
+      const { entries } = await search(filter, Number.POSITIVE_INFINITY);
+      save(entries);
+      return "Exported the matching entries.";
+    });
+  const exports = [
+    exportButton("Export CSV", (entries) => downloadCsv(entries.map(rowOf), "audit")),
+    exportButton("Export JSON", (entries) => downloadLines(entries, "audit")),
+  ];
+  const time = { placeholder: dateTime(now() - DAY).slice(0, -3) };
   return html`
     <${PageHeader} title="Audit log" />
     ${filterForm([
@@ -65,11 +90,11 @@ export function AuditPage({ query }) {
       field("Target", "target", target),
       field("Queue", "queue", queue),
       field("Job", "job", job),
-      field("From", "at_after", at_after, time),
+      field(`From (${zoneName()})`, "at_after", at_after, time),
       field("Before", "at_before", at_before, time),
     ])}
     ${droppedNotice(polled.data?.dropped)}
-    <${Card} title="Entries" aside=${actionButton("Export", "the matching entries", download)}>
+    <${Card} title="Entries" aside=${exports}>
       ${loaded(polled, (page) => [entryTable(page.entries), pager(page.cursor)])}
     <//>`;
 }
@@ -87,7 +112,7 @@ export function JobAudit({ job }) {
 function droppedNotice(dropped) {
   if (!dropped?.length) return null;
   const items = dropped.map(({ action, count, actors, first_at, last_at }) => {
-    const names = actors.map((actor) => actor || "Anonymous").join(", ");
+    const names = actors.map((actor) => actor || ANONYMOUS).join(", ");
     const what = html`${count ?? "Some"} of <code>${action}</code>${names && ` by ${names}`}`;
     return html`<li>${what}, from ${timestamp(first_at)} to ${timestamp(last_at)}</li>`;
   });
@@ -100,7 +125,7 @@ function entryTable(entries) {
   if (!entries.length) return empty("No entries");
   return table("Audit log", entries, (entry) => entry.entry_id, [
     { title: "Time", cell: (entry) => timestamp(entry.at) },
-    { title: "Actor", cell: (entry) => entry.actor || "Anonymous" },
+    { title: "Actor", cell: (entry) => entry.actor || ANONYMOUS },
     {
       title: "Action",
       cell: (entry) => html`<span title=${entry.action}>${actionInWords(entry.action)}</span>`,

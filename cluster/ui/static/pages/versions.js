@@ -1,6 +1,7 @@
 /** The versions of apps: what each still holds, draining it, and moving its runs to another. */
 
 import { actionButton, caveat, dialogButton, formDialog } from "../components/actions.js";
+import { doubt } from "../components/form-problems.js";
 import { field } from "../components/forms.js";
 import { Card } from "../components/layout.js";
 import { table } from "../components/table.js";
@@ -70,12 +71,32 @@ function controls({ name, draining, runs, unpinned = 0 }) {
 }
 
 /**
+ * Asks before runs are pinned to a version that no worker has.
+ * @param {Record<string, string>} values
+ * @param {string} name
+ */
+export async function checkVersion(values, name) {
+  /** @type {Api.VersionList} */
+  const { versions } = await get("v1/versions");
+  const served = versions.filter((one) => one.workers.length).map((one) => one.name);
+  if (served.includes(name)) return;
+  const ofApp = served.filter((one) => one.startsWith(`${name.split("@")[0]}@`));
+  const others = ofApp.length ? ` Workers have ${ofApp.join(", ")}.` : "";
+  doubt(
+    values,
+    `No worker has the version ${name}, so its runs will wait until one does.${others}`,
+  );
+}
+
+/**
  * @param {string} from
  * @param {{version: string} | {execution_id: string}} runs
  */
 export function moveDialog(from, runs) {
   /** @param {Record<string, string>} values */
-  async function submit({ to }) {
+  async function submit(values) {
+    const { to } = values;
+    await checkVersion(values, to);
     /** @type {Api.RunsMoved} */
     const { moved } = await sendUnrepeatable("POST", "v1/versions/move", { ...runs, to });
     return moved ? `Moved ${count(moved)} to ${to}.` : caveat("No run was moved.");

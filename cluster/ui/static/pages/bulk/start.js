@@ -2,14 +2,15 @@
 
 import { dialogButton, formDialog } from "../../components/actions.js";
 import { nameField } from "../../components/completion.js";
+import { doubt, problemText } from "../../components/form-problems.js";
 import { choice, field, formValues } from "../../components/forms.js";
 import { notice } from "../../components/layout.js";
-import { messageOf, postQuery, send } from "../../lib/api.js";
+import { get, postQuery, send } from "../../lib/api.js";
 import { count, plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { href, navigate } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
-import { useLayoutEffect, useState } from "../../vendor/preact-hooks.js";
+import { useLayoutEffect, useRef, useState } from "../../vendor/preact-hooks.js";
 import {
   exceptions,
   filterTags,
@@ -68,7 +69,8 @@ export function bulkControls({ state, ...conditions }) {
   const queue = conditions.queue ?? /(?:^|\s)queue:([\w.-]+)/.exec(conditions.q ?? "")?.[1];
   if (!can("operate", queue)) return null;
   const ended = conditions.finished_after || conditions.finished_before;
-  const searched = state ?? /(?:^|\s)state:(\w+)/.exec(conditions.q ?? "")?.[1] ?? "any";
+  const searched =
+    state ?? /(?:^|\s)state:(\w+)/.exec(conditions.q?.toLowerCase() ?? "")?.[1] ?? "any";
   const narrow = state && !["any", "finished", "unfinished"].includes(state);
   const filter = narrow ? { ...conditions, state } : conditions;
   if (!Object.keys(filter).length) return null;
@@ -147,7 +149,7 @@ function isIncomplete({ to_queue, from_checkpoint }) {
  * @param {number} attempt A change counts again.
  */
 function usePreview(selection, attempt) {
-  /** @typedef {{key?: string, counts?: Api.BulkPreview, problem?: string}} Preview */
+  /** @typedef {{key?: string, counts?: Api.BulkPreview, problem?: unknown}} Preview */
   const [counted, setCounted] = useState(/** @type {Preview} */ ({}));
   const key = JSON.stringify([selection, attempt]);
   useLayoutEffect(() => {
@@ -164,7 +166,7 @@ function usePreview(selection, attempt) {
     }
     /** @param {unknown} error */
     function fail(error) {
-      if (current) setCounted({ key, problem: messageOf(error) });
+      if (current) setCounted({ key, problem: error });
     }
     const timer = setTimeout(
       () => countAll().catch(fail),
@@ -192,12 +194,25 @@ function previewText(action, counts, selected) {
     ${counts.changed > 0 && !selected && html`<p class="muted">Jobs that are submitted before you confirm are included; later ones are not.</p>`}`;
 }
 
+/**
+ * Asks before jobs are moved to a queue that no worker serves.
+ * @param {Record<string, string>} values
+ * @param {string} queue
+ */
+async function checkQueue(values, queue) {
+  /** @type {Api.WorkerList} */
+  const { workers } = await get("v1/workers", { queue, limit: 1 });
+  if (!workers.length)
+    doubt(values, `No worker serves the queue ${queue}, so its jobs will wait until one does.`);
+}
+
 /** @param {Selection & {selected?: boolean}} props `selected`: the filter lists rows by their ids. */
 function BulkDialog({ action, filter, difference, selected }) {
   const [target, setTarget] = useState("");
   const [force, setForce] = useState(false);
   const [rewind, setRewind] = useState({ from_checkpoint: "" });
   const [attempt, setAttempt] = useState(0);
+  const preview = useRef(/** @type {HTMLElement | null} */ (null));
   const moves = action === "move";
   const rewinds = action === "retry_parked";
   /** @param {Event} event */
@@ -209,7 +224,9 @@ function BulkDialog({ action, filter, difference, selected }) {
   /** @type {Selection} */
   const selection = { action, filter, difference, ...options, ...(rewinds && rewind) };
   const { counts, problem } = usePreview(selection, attempt);
-  async function submit() {
+  /** @param {Record<string, string>} values */
+  async function submit(values) {
+    if (moves) await checkQueue(values, target.trim());
     /** @type {Api.BulkAction} */
     const started = await send("POST", "v1/bulk", { ...selection, expected: counts?.matched });
     navigate(href("bulk", started.bulk_id));
@@ -235,7 +252,7 @@ function BulkDialog({ action, filter, difference, selected }) {
       ${
         rewinds &&
         html`<div class="stack" onInput=${onRewind}>
-          ${field("Checkpoint", "from_checkpoint", "")}
+          ${field("Checkpoint", "from_checkpoint", "", { exact: true })}
           ${choice("Messages that they have received", "messages", "", MESSAGE_CHOICES)}
         </div>`
       }
@@ -245,12 +262,15 @@ function BulkDialog({ action, filter, difference, selected }) {
           <input type="checkbox" checked=${force} onChange=${() => setForce(!force)} />Skip the clean-up of durable tasks
         </label>`
       }
-      <div class="preview stack" aria-live="polite">
+      <div ref=${preview} class="preview stack" aria-live="polite">
         ${
           isIncomplete(selection)
             ? html`<p class="muted">Enter a ${moves ? "queue" : "checkpoint"} to count the matches.</p>`
             : problem
-              ? [notice("bad", problem), html`<div>${again}</div>`]
+              ? [
+                  notice("bad", problemText(problem, preview.current?.closest("form"))),
+                  html`<div>${again}</div>`,
+                ]
               : previewText(action, counts, selected)
         }
       </div>`,

@@ -94,7 +94,7 @@ function createDialog() {
       </fieldset>
       ${field("Queues", "queues", "", { placeholder: "All", hint: "Names or prefixes, such as: mail, billing-*" })}
       ${field("Named limits", "limits", "", { hint: "Those that a key for some queues may use, such as: tenant, acme-*" })}
-      ${field("Expires after (days)", "days", "", { type: "number", min: 1, placeholder: "Never" })}`,
+      ${field("Expires after (days)", "days", "", { type: "number", min: 1, placeholder: "Never", api: "expires_after_ms" })}`,
   );
 }
 

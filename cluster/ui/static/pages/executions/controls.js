@@ -9,7 +9,7 @@ import { can, canSteer } from "../../lib/session.js";
 import { eraseExecutionButton } from "../bulk/erase.js";
 import { isPutByTask, OWNER_TAG, trigger } from "../schedules/controls.js";
 import { rerunDialog } from "../tasks/rerun.js";
-import { moveDialog } from "../versions.js";
+import { checkVersion, moveDialog } from "../versions.js";
 import { askDialog, sendDialog } from "./messages.js";
 import { cancelRunButton, isUpcoming, rescheduleButton, runNowButton } from "./run-actions.js";
 
@@ -146,6 +146,7 @@ function rewindTo(checkpoint, values) {
 export function continueDialog({ execution_id: id, pinned_to }, name, shown = name) {
   /** @param {Record<string, string>} values */
   async function submit(values) {
+    if (values.version) await checkVersion(values, values.version);
     const body = { ...rewindTo(name, values), version: values.version };
     /** @type {Api.JobCreated} */
     const created = await send("POST", path`v1/executions/${id}/continue`, body);

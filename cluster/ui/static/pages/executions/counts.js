@@ -96,9 +96,9 @@ async function countFinished(filter) {
  * @param {{search: Filter, names: Record<string, string>}} props
  */
 export function StateCounts({ search: { state = "", q = "", ...others }, names }) {
-  const text = q.replace(/(^|\s)state:\w+/g, "").trim();
+  const text = q.replace(/(^|\s)state:\w+/gi, "").trim();
   const filter = text ? { ...others, q: text } : others;
-  const current = /(?:^|\s)state:(\w+)/.exec(q)?.[1] ?? state;
+  const current = /(?:^|\s)state:(\w+)/.exec(q.toLowerCase())?.[1] ?? state;
   const load = async () => ({
     ...(await countUnfinished(filter)),
     ...(await countFinished(filter)),

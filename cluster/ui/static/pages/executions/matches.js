@@ -4,11 +4,11 @@ import { Card, empty, historyNotice, loaded, notice } from "../../components/lay
 import { get, messageOf } from "../../lib/api.js";
 import { plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
-import { downloadLines } from "../../lib/json.js";
 import { usePoll } from "../../lib/polling.js";
 import { hrefWith } from "../../lib/router.js";
 import { dateTime, now } from "../../lib/time.js";
 import { useLayoutEffect, useRef, useState } from "../../vendor/preact-hooks.js";
+import { exportButtons } from "./export.js";
 import { executionTable } from "./results.js";
 import { useSelection } from "./selection.js";
 
@@ -123,7 +123,7 @@ function Search({ title, query, help, controls, again }) {
     page &&
     html`<span class="muted" role="status">${amount}</span>
       ${(rows.length > 0 || page.cursor) && isEmpty && controls}
-      ${rows.length > 0 && html`<button type="button" title="Download the rows below as JSON lines" onClick=${() => downloadLines(rows, "executions.jsonl")}>Export</button>`}`;
+      ${rows.length > 0 && exportButtons(rows)}`;
   /** @param {Api.SearchPage} page */
   const unfinished = (page) => html`<div class="pager reach" aria-busy=${busy}>
     <p role="status">

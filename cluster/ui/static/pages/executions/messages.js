@@ -1,6 +1,7 @@
 /** Sends a message or a request to an execution. */
 
 import { formDialog, showDialog } from "../../components/actions.js";
+import { doubt } from "../../components/form-problems.js";
 import { field, jsonField } from "../../components/forms.js";
 import { codeBlock } from "../../components/values.js";
 import { get, path, send } from "../../lib/api.js";
@@ -16,13 +17,31 @@ export function newMessageId() {
 }
 
 /** @param {readonly Api.Wait[]} waits */
+function awaitedNames(waits) {
+  return waits.flatMap(({ message }) => (message && !message.startsWith("$") ? message : []));
+}
+
+/**
+ * @param {Record<string, string>} values
+ * @param {readonly Api.Wait[]} waits
+ */
+function enteredMessage(values, waits) {
+  const { name } = values;
+  const awaited = awaitedNames(waits);
+  if (awaited.length && !awaited.includes(name))
+    doubt(values, `It waits for ${awaited.join(" or ")}, and may never receive ${name}.`);
+  return { name, value: parseVerbatim(values.value) };
+}
+
+/**
+ * The value has no default, because only the task's code knows which type it needs.
+ * @param {readonly Api.Wait[]} waits
+ */
 function messageFields(waits) {
-  const awaited = waits.find(({ message }) => message && !message.startsWith("$"));
-  const hint =
-    'JSON, such as {"by": "ann"} or "text". The execution keeps it until its task receives it.';
+  const hint = 'JSON, such as {"by": "ann"} or "text". The task fails if it expects another type.';
   return [
-    field("Name", "name", awaited?.message, { required: true }),
-    jsonField("Value", "value", "null", { hint, rows: 6, object: false }),
+    field("Name", "name", awaitedNames(waits)[0], { required: true, exact: true }),
+    jsonField("Value", "value", "", { hint, rows: 6, object: false }),
   ];
 }
 
@@ -33,8 +52,8 @@ function messageFields(waits) {
 export function sendDialog(id, waits) {
   const messageId = newMessageId();
   /** @param {Record<string, string>} values */
-  async function submit({ name, value }) {
-    const body = { execution_id: id, name, value: parseVerbatim(value), message_id: messageId };
+  async function submit(values) {
+    const body = { execution_id: id, ...enteredMessage(values, waits), message_id: messageId };
     /** @type {Api.MessageSent} */
     const { duplicate } = await send("POST", "v1/messages", body);
     return duplicate
@@ -59,8 +78,8 @@ function whyNoReply({ status, state, error }) {
 export function askDialog(id, waits) {
   let messageId = newMessageId();
   /** @param {Record<string, string>} values */
-  async function submit({ name, value }) {
-    const body = { execution_id: id, name, value: parseVerbatim(value), message_id: messageId };
+  async function submit(values) {
+    const body = { execution_id: id, ...enteredMessage(values, waits), message_id: messageId };
     /** @type {Api.RequestView} */
     let request = await send("POST", "v1/requests", body);
     for (let polls = 0; request.status === "pending" && polls < POLLS; polls++) {
@@ -74,7 +93,7 @@ export function askDialog(id, waits) {
     messageId = newMessageId();
     if (request.status !== "replied") throw new Error(whyNoReply(request));
     const reply = codeBlock("Reply", showJson(request.result ?? null, 2));
-    showDialog(formDialog({ title: `Reply to ${name}` }, reply));
+    showDialog(formDialog({ title: `Reply to ${values.name}` }, reply));
     return undefined;
   }
   return formDialog(

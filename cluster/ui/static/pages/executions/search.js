@@ -57,7 +57,7 @@ const EXAMPLES = [
 /** @param {Record<string, string>} values */
 function toParameters(values) {
   for (const name of Object.keys(TIME_FILTERS)) values[name] &&= fromInput(values[name]);
-  return { ...values, q: values.q.trim() };
+  return values;
 }
 
 function syntax() {
@@ -83,7 +83,7 @@ export function ExecutionsPage({ query }) {
     ${nameField("Task", "task", query.task, "tasks", hint("task"))}
     ${nameField("Queue", "queue", query.queue, "queues")}
     <div class="more" hidden=${!more}>
-      ${Object.entries(MORE_FILTERS).map(([name, label]) => field(label, name, query[name], hint(name)))}
+      ${Object.entries(MORE_FILTERS).map(([name, label]) => field(label, name, query[name], { ...hint(name), exact: name === "idempotency_key" }))}
       ${Object.entries(TIME_FILTERS).map(([name, label]) =>
         field(label, name, toInput(query[name] ?? ""), { type: "datetime-local", step: 1 }),
       )}

@@ -1,7 +1,14 @@
 /** Pauses, holds and edits a named limit, or one of its keys. */
 
 import { actionButton, caveat, dialogButton, formDialog } from "../../components/actions.js";
-import { durationField, durationValue, field } from "../../components/forms.js";
+import { InputError } from "../../components/form-problems.js";
+import {
+  durationField,
+  durationValue,
+  field,
+  rateFields,
+  rateUpdate,
+} from "../../components/forms.js";
 import { getCurrent, ifMatch, path, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { can } from "../../lib/session.js";
@@ -65,7 +72,7 @@ function holdDialog(limit) {
   /** @param {Record<string, string>} values */
   async function submit(values) {
     const delay_ms = durationValue(values, "delay");
-    if (!delay_ms) throw new Error("Enter how long it starts nothing.");
+    if (!delay_ms) throw new InputError("delay", "enter more than 0");
     /** @type {Api.LimitView} */
     const held = await send("POST", path`v1/limits/${limit.name}/hold`, {
       key: limit.key,
@@ -90,27 +97,16 @@ function editDialog(limit) {
   const rate = limit.rate_limit;
   /** @param {Record<string, string>} values */
   async function submit(values) {
-    const number = (/** @type {string} */ name) => (values[name] ? Number(values[name]) : null);
-    const [places, executions, burst] = ["places", "executions", "burst"].map(number);
-    const per_ms = durationValue(values, "per") ?? 1_000;
+    const places = values.places ? Number(values.places) : null;
     /** @type {Api.LimitUpdate} */
-    const update = {};
+    const update = rateUpdate(values, rate);
     if (places !== limit.max_concurrency) update.max_concurrency = places;
-    const before = [rate?.executions, rate?.per_ms ?? 1_000, rate?.burst];
-    if (String([executions, per_ms, burst]) !== String(before)) {
-      update.rate_limit = executions === null ? null : { executions, per_ms, burst };
-    }
-    if (!Object.keys(update).length) return caveat("Nothing was changed.");
     return change(limit, update, "Saved");
   }
   const amount = { type: "number", min: 1, placeholder: "No limit" };
   return formDialog(
     { title: `Allowance of ${subjectOf(limit)}`, confirm: "Save", submit, seen: seen(limit) },
-    html`${field("Running at once", "places", limit.max_concurrency, amount)}
-      <div class="pair">
-        ${field("Rate limit", "executions", rate?.executions, amount)}
-        ${durationField("Per", "per", rate?.per_ms ?? 1_000)}
-      </div>
-      ${field("Burst", "burst", rate?.burst, { ...amount, placeholder: "None" })}`,
+    html`${field("Running at once", "places", limit.max_concurrency, { ...amount, api: "max_concurrency" })}
+      ${rateFields(rate)}`,
   );
 }

@@ -8,15 +8,19 @@ import {
   durationValue,
   field,
   formValues,
-  jsonField,
 } from "../../components/forms.js";
 import { notice } from "../../components/layout.js";
 import { BASE_URL, get, getVerbatim, path, send } from "../../lib/api.js";
 import { splitList } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
-import { parseVerbatim, toJson } from "../../lib/json.js";
 import { canOnCluster, directoryUrl, proxiedUrls } from "../../lib/session.js";
 import { useState } from "../../vendor/preact-hooks.js";
+import {
+  argumentFields,
+  declarationFor,
+  declarationsOf,
+  enteredArguments,
+} from "../tasks/schema-form.js";
 
 /** @typedef {Api.NotificationRuleView} Rule */
 /** @typedef {"queues" | "tasks" | "tags" | "schedules" | "workflows"} FilterName */
@@ -69,40 +73,50 @@ function definitionOf(values, rule, args) {
       ? { task: MAIL_TASK, args: { ...kept, to: splitList(values.to) } }
       : values.channel === "slack"
         ? { task: SLACK_TASK, args: { ...kept, webhook: values.webhook || undefined } }
-        : { task: values.task.trim(), args: parseVerbatim(values.args) };
+        : { task: values.task, args: enteredArguments(values) };
   return {
     condition: {
       kind: values.kind,
       ...Object.fromEntries(filters.map((name) => [name, patterns(name)])),
       ...(wait && { for_ms: durationValue(values, "wait") }),
     },
-    job: { ...rule?.job, ...call, queue: values.queue.trim() },
-    group_ms: durationValue(values, "group") ?? undefined,
+    job: { ...rule?.job, ...call, queue: values.queue },
+    group_ms: durationValue(values, "group"),
     send_cleared: "send_cleared" in values,
     include_output: "include_output" in values,
-    ui_url: values.ui_url.trim(),
+    ui_url: values.ui_url,
     owner: rule?.owner,
   };
 }
 
-/** @param {{rule?: Rule, args: Record<string, unknown>}} props */
-function RuleFields({ rule, args }) {
+/** @param {{rule?: Rule, args: Record<string, unknown>, tasks: Api.TaskView[]}} props */
+function RuleFields({ rule, args, tasks }) {
   const initial = {
     kind: rule?.condition.kind ?? "job_died",
     channel: rule ? channelOf(rule.job) : "mail",
+    task: rule?.job.task ?? "",
   };
-  const [{ kind, channel }, setValues] = useState(/** @type {Record<string, string>} */ (initial));
+  const [values, setValues] = useState(/** @type {Record<string, string>} */ (initial));
+  const { kind, channel, task } = values;
+  const isOwn = channel === "task";
+  const isSameChannel = channel === initial.channel;
+  const named = tasks.filter(({ name }) => isOwn && name === task);
+  const declared = declarationFor(named, rule?.job.queue ?? "");
+  // A runner takes every job of its queue, so it must not get the one for mail and Slack.
+  const keptQueue = isOwn === (initial.channel === "task") ? rule?.job.queue : undefined;
+  const queue = keptQueue ?? (isOwn ? (declared?.queue ?? "") : DEFAULT_QUEUE);
+  const stored = isSameChannel && (!declared || task === initial.task) ? args : {};
   const { filters, wait } = CONDITIONS[kind];
   const kinds = Object.entries(CONDITIONS)
     .filter(([name]) => name !== "cluster_near_limit" || canOnCluster("admin"))
     .map(([name, { text }]) => [name, text]);
   const filterField = (/** @type {FilterName} */ name) =>
     html`<div key=${name}>
-      ${field(name[0].toUpperCase() + name.slice(1), name, rule?.condition[name]?.join(", "), { placeholder: "All" })}
+      ${field(name[0].toUpperCase() + name.slice(1), name, rule?.condition[name]?.join(", "), { placeholder: "All", api: `condition.${name}` })}
     </div>`;
   const waitMs = kind === initial.kind ? rule?.condition.for_ms : null;
-  const onChange = (/** @type {Event} */ event) => setValues(formValues(event));
-  return html`<div class="columns" onChange=${onChange}>
+  const onInput = (/** @type {Event} */ event) => setValues(formValues(event));
+  return html`<div class="columns" onInput=${onInput}>
     <div class="stack">
       ${!rule && field("Name", "name", "", { required: true, placeholder: "on-call" })}
       ${choice("Notify when", "kind", initial.kind, Object.fromEntries(kinds))}
@@ -111,17 +125,17 @@ function RuleFields({ rule, args }) {
         html`<div class="pair filter-pairs">${filters.map(filterField)}</div>
           <small>Names, or prefixes such as billing-*, separated by commas.</small>`
       }
-      ${wait && html`<div key=${kind}>${durationField(wait[0], "wait", waitMs ?? wait[1])}</div>`}
+      ${wait && html`<div key=${kind}>${durationField(wait[0], "wait", waitMs ?? wait[1], { api: "condition.for_ms" })}</div>`}
       ${checkbox("Also say when it has cleared", "send_cleared", rule?.send_cleared ?? true)}
       ${kind === "job_died" && checkbox("Include the end of the job's output", "include_output", rule?.include_output)}
     </div>
     <div class="stack">
       ${choice("Deliver by", "channel", initial.channel, CHANNELS)}
       <div class="stack" key=${channel}>
-        ${channelFields(channel, channel === initial.channel ? rule?.job.task : "", channel === initial.channel ? args : {})}
+        ${channelFields(channel, isSameChannel ? initial.task : "", stored, declared)}
       </div>
       <div class="pair">
-        ${field("Queue of the notifications", "queue", rule?.job.queue ?? DEFAULT_QUEUE, { required: true })}
+        <div key=${isOwn}>${field("Queue of the notifications", "queue", queue, { required: true })}</div>
         ${durationField("Group events for", "group", rule?.group_ms ?? 60_000)}
       </div>
       ${linksField(rule?.ui_url)}
@@ -140,11 +154,16 @@ function linksField(stored) {
  * @param {string} channel
  * @param {string | undefined} task
  * @param {Record<string, unknown>} args
+ * @param {Api.TaskView | undefined} declared
  */
-function channelFields(channel, task, args) {
+function channelFields(channel, task, args, declared) {
   if (channel === "mail") {
     const hint = "Mail addresses, separated by commas.";
-    return field("To", "to", [args.to ?? []].flat().join(", "), { required: true, hint });
+    return field("To", "to", [args.to ?? []].flat().join(", "), {
+      required: true,
+      hint,
+      api: "args.to",
+    });
   }
   if (channel === "slack") {
     return field("Webhook name (optional)", "webhook", String(args.webhook ?? ""), {
@@ -154,12 +173,13 @@ function channelFields(channel, task, args) {
     });
   }
   return [
-    field("Task", "task", task, { hint: "Leave it empty for a runner." }),
-    jsonField("Arguments", "args", toJson(args, 2), {
-      object: true,
-      rows: 3,
-      hint: "JSON. The argument notification is added. Everyone who can read the rule sees these.",
+    field("Task", "task", task, {
+      hint: "Leave it empty for a runner, and give that a queue of its own.",
     }),
+    html`<div key=${declared?.name}>
+      ${argumentFields(declared?.definition, { stored: args, supplied: "notification", hint: "JSON." })}
+    </div>`,
+    html`<small>The argument notification is added. Everyone who can read the rule sees the others.</small>`,
   ];
 }
 
@@ -179,10 +199,11 @@ export async function ruleDialog(edited) {
     : [];
   if (edited && !(rule && exact)) throw new Error(`Rule ${edited} has been deleted.`);
   const args = exact?.job.args ?? {};
+  const tasks = await declarationsOf();
   let unused = "";
   /** @param {Record<string, string>} values */
   async function submit(values) {
-    const name = rule?.name ?? values.name.trim();
+    const name = rule?.name ?? values.name;
     // Saving would replace a rule of the same name. A repeated attempt may find its own rule.
     if (!rule && name !== unused && (await currentRule(name)))
       throw new Error(`A rule named ${name} exists: edit it, or choose another name.`);
@@ -198,6 +219,6 @@ export async function ruleDialog(edited) {
       submit,
     },
     html`${rule?.owner && notice("warning", `This rule is managed by ${rule.owner}, which will overwrite your changes.`)}
-      <${RuleFields} rule=${rule} args=${args} />`,
+      <${RuleFields} rule=${rule} args=${args} tasks=${tasks} />`,
   );
 }

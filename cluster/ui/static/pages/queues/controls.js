@@ -1,7 +1,13 @@
 /** Pauses, resumes, drains and edits a queue. */
 
 import { actionButton, caveat, dialogButton, formDialog } from "../../components/actions.js";
-import { durationField, durationValue, field } from "../../components/forms.js";
+import {
+  durationField,
+  durationValue,
+  field,
+  rateFields,
+  rateUpdate,
+} from "../../components/forms.js";
 import { getCurrent, ifMatch, path, send } from "../../lib/api.js";
 import { duration } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
@@ -83,19 +89,13 @@ function editDialog(queue) {
   /** @param {Record<string, string>} values */
   async function submit(values) {
     const number = (/** @type {string} */ key) => (values[key] ? Number(values[key]) : null);
-    const executions = number("executions");
-    const per_ms = durationValue(values, "per") ?? undefined;
     // Each value that is sent overrides the declared one, so send only those that changed.
     /** @type {Api.QueueUpdate} */
-    const update = {};
+    const update = rateUpdate(values, rate);
     for (const key of /** @type {const} */ (["max_concurrency", "max_concurrency_per_key"])) {
       if (number(key) !== queue[key]) update[key] = number(key);
     }
-    const entered = executions === null ? null : { executions, per_ms, burst: number("burst") };
-    const parts = (/** @type {Api.RateLimit | null} */ one) =>
-      String([one?.executions, one?.per_ms, one?.burst]);
-    if (parts(entered) !== parts(rate)) update.rate_limit = entered;
-    const keepMs = durationValue(values, "keep");
+    const keepMs = values.keep ? durationValue(values, "keep") : null;
     if (keepMs !== (queue.archive_keep_ms ?? null)) update.archive_keep_ms = keepMs;
     if (!Object.keys(update).length) return caveat("Nothing was changed.");
     await send("PATCH", path`v1/queues/${name}`, update, ifMatch(queue.version));
@@ -110,15 +110,7 @@ function editDialog(queue) {
         ${field("Running at once", "max_concurrency", queue.max_concurrency, limit)}
         ${field("Running per concurrency key", "max_concurrency_per_key", queue.max_concurrency_per_key, limit)}
       </div>
-      <div class="pair">
-        ${field("Rate limit", "executions", rate?.executions, limit)}
-        ${durationField("Per", "per", rate?.per_ms ?? 1_000)}
-      </div>
-      ${field("Burst", "burst", rate?.burst, {
-        ...limit,
-        placeholder: "None: no period exceeds the limit",
-        hint: "Makes the rate an average, with up to this many at once after an idle period.",
-      })}
-      ${durationField("Keep history for (empty: the default)", "keep", queue.archive_keep_ms, DAY)}`,
+      ${rateFields(rate)}
+      ${durationField("Keep history for (empty: the default)", "keep", queue.archive_keep_ms, { emptyUnitMs: DAY, api: "archive_keep_ms" })}`,
   );
 }

@@ -28,10 +28,10 @@ async function refuseTwin(name, task, queue) {
 export function createDialog() {
   /** @param {Record<string, string>} values */
   async function submit(values) {
-    const name = values.name.trim();
+    const name = values.name;
     // A task's debounce merges only its enqueues.
     const job = { ...(await jobOf(values)), debounce: undefined, schedule: buildSchedule(values) };
-    await refuseTwin(name, values.task.trim(), job.queue);
+    await refuseTwin(name, values.task, job.queue);
     /** @type {Api.JobChanged} */
     const created = await send("PUT", path`v1/jobs/by-name/${name}`, job, {
       "If-None-Match": "*",

@@ -1,11 +1,12 @@
 /** Previews a schedule's next runs, and its runs around the next daylight saving time changes. */
 
+import { inUnits, problemText } from "../../components/form-problems.js";
 import { notice } from "../../components/layout.js";
 import { badge } from "../../components/values.js";
 import { messageOf, postQuery } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { DAY, MINUTE, now, relative, toInput, toMs } from "../../lib/time.js";
-import { useEffect, useState } from "../../vendor/preact-hooks.js";
+import { useEffect, useRef, useState } from "../../vendor/preact-hooks.js";
 
 /** @typedef {{title: string, fires: Api.FireView[]}} Section */
 
@@ -82,37 +83,40 @@ export function fireList(fires, inChosenZone = false) {
           <span><span class="weekday">${weekday}</span> ${day} <strong>${time}</strong> <span class="muted">${offset}</span></span>
           ${excluded ? badge("excluded") : html`<span class="muted optional">${relative(due_at)}</span>`}
         </div>
-        ${why.map((text) => html`<small class="problem warning">${messageOf(text)}</small>`)}
+        ${why.map((text) => html`<small class="problem warning">${messageOf(inUnits(text))}</small>`)}
       </li>`;
     })}
   </ol>`;
 }
 
-/** @param {{build: () => unknown}} props `build` returns the schedule, or throws what is wrong. */
-export function Preview({ build }) {
+/** @param {{request: () => object}} props `request` returns what to preview, or throws what is wrong. */
+export function Preview({ request }) {
+  const element = useRef(/** @type {HTMLElement | null} */ (null));
   /** @typedef {{next?: Api.SchedulePreviewed, changes?: Section[], problem?: string}} Shown */
   const [{ next, changes, problem }, show] = useState(/** @type {Shown} */ ({}));
   useEffect(() => {
     let current = true;
     async function load() {
-      const next = await preview(build(), 5);
+      const next = await postQuery("v1/schedules/preview", { ...request(), count: 5 });
       // This is extra: the browser may not know the zone, or the schedule may end too soon.
       return { next, changes: await aroundClockChanges(next).catch(() => []) };
     }
     const timer = setTimeout(async () => {
-      const shown = await load().catch((error) => ({ problem: messageOf(error) }));
+      const shown = await load().catch((error) => ({
+        problem: problemText(error, element.current?.closest("form")),
+      }));
       if (current) show(shown);
     }, TYPING_PAUSE_MS);
     return () => {
       current = false;
       clearTimeout(timer);
     };
-  }, [build]);
+  }, [request]);
   const sections = next ? [{ title: "Next runs", fires: next.fires }, ...(changes ?? [])] : [];
-  return html`<section class="preview stack" aria-label="Preview">
+  return html`<section ref=${element} class="preview stack" aria-label="Preview">
     <p role="status"><strong>${next?.description ?? "Preview"}</strong></p>
     ${problem && notice("warning", problem)}
-    ${next?.warnings?.map((warning) => notice("warning", warning))}
+    ${next?.warnings?.map((warning) => notice("warning", inUnits(warning)))}
     ${sections.map(({ title, fires }) => html`<div><h3>${title}</h3>${fireList(fires)}</div>`)}
   </section>`;
 }

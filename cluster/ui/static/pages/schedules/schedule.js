@@ -14,6 +14,7 @@ import { dateTime, zoneName } from "../../lib/time.js";
 import { JobAudit } from "../audit.js";
 import { cancelDialog } from "../executions/controls.js";
 import { payloadDetails } from "../tasks/arguments.js";
+import { argumentsDialog } from "../tasks/rerun.js";
 import { backfillDialog, nameOf, quickControls, skipDialog, unskip } from "./controls.js";
 import { CATCH_UP, editDialog, OVERLAP, ownerOf, scheduleOf } from "./editor.js";
 import { explanation, outcomeStrip, stateOf } from "./outcomes.js";
@@ -80,6 +81,10 @@ function details({ job, explained, schedule }, at) {
   const waits = afterEnd && job.state === "active" && !paused && !parked && !stopped;
   const trouble = !parked && !stopped && !(paused && health?.status === "paused") && health?.cause;
   const all = html`<a href=${href("executions", "", { job: job.job_id })}>Search all runs</a>`;
+  const edit =
+    job.state === "active" &&
+    can("submit", job.queue) &&
+    dialogButton("Edit", "arguments", () => argumentsDialog(job.job_id));
   return html`
     ${parked && notice("bad", html`<strong>The schedule has stopped.</strong> ${parked}. Edit or resume it.`)}
     ${stopped && notice("warning", html`<strong>The schedule has stopped:</strong> ${stopped}. It returns when code declares it again.`)}
@@ -115,7 +120,7 @@ function details({ job, explained, schedule }, at) {
         <${Card} title="Next runs" aside=${html`<span class="muted">${zoneName()}</span>`}>
           ${explained.next.length ? html`<div class="body">${fireList(explained.next, true)}</div>` : empty(waits ? "The next run is planned when the current one ends" : "No runs are planned")}
         <//>
-        ${!job.step_count && html`<${Card} title="Arguments"><div class="body">${payloadDetails(job.payload)}</div><//>`}
+        ${!job.step_count && html`<${Card} title="Arguments" aside=${edit}><div class="body">${payloadDetails(job.payload)}</div><//>`}
       </div>
     </div>
     ${can("read") && html`<${JobAudit} key="audit ${job.job_id}" job=${job.job_id} />`}`;

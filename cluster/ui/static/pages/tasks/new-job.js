@@ -1,6 +1,7 @@
 /** The fields that describe a new job of a task, and the dialog that runs one. */
 
 import { caveat, formDialog } from "../../components/actions.js";
+import { InputError } from "../../components/form-problems.js";
 import { field, jsonField } from "../../components/forms.js";
 import { notice } from "../../components/layout.js";
 import { get, messageOf, path, postQuery, send } from "../../lib/api.js";
@@ -14,22 +15,11 @@ import { useEffect, useState } from "../../vendor/preact-hooks.js";
 import { newMessageId } from "../executions/messages.js";
 import { OWNER_TAG } from "../schedules/controls.js";
 import { djangoCall, MASK, maskedArguments, sensitiveNames } from "./arguments.js";
-import { argumentFields, enteredArguments } from "./schema-form.js";
+import { argumentFields, declarationFor, declarationsOf, enteredArguments } from "./schema-form.js";
 
 const TYPING_PAUSE_MS = 250;
 /** The tag by which Django finds one job's result. */
 const RESULT_TAG = "django:";
-
-/**
- * Returns the declarations of a task that can be called by its name.
- * @param {string} task
- * @returns {Promise<Api.TaskView[]>}
- */
-async function declarationsOf(task) {
-  /** @type {Api.TaskList} */
-  const { tasks } = await get("v1/tasks", { task });
-  return tasks.filter((one) => !one.definition.refusal);
-}
 
 /**
  * Finds the newest job of a task. If the task is not declared, nothing else shows its options.
@@ -90,10 +80,9 @@ function inFormOf(job, values) {
  * @param {Record<string, string>} values
  */
 export async function jobOf(values) {
-  const { queue, args, options, edited } = values;
-  const task = values.task.trim();
+  const { task, queue, options, edited } = values;
   if (values.declared) return jobOfDeclared(values);
-  if ((await declarationsOf(task)).some((one) => one.queue === queue.trim())) {
+  if ((await declarationsOf(task)).length) {
     throw new Error("The task's own fields were not loaded yet: fill them in, and submit again.");
   }
   const earlier = await earlierJob(task);
@@ -105,31 +94,33 @@ export async function jobOf(values) {
   }
   return {
     ...chosen,
-    queue: queue.trim(),
+    queue,
     payload: {
       task,
-      args: inFormOf(earlier, parseVerbatim(args)),
+      args: inFormOf(earlier, enteredArguments(values)),
       ...(sensitive.length && { sensitive }),
     },
   };
 }
 
 /**
- * Returns the call that `TaskFields` describe for a declared task.
+ * Returns the call that `TaskFields` describe for a declared task, in the queue that declares it.
  * @param {Record<string, string>} values
  */
 function callOf(values) {
-  const args = enteredArguments(JSON.parse(values.declared), values);
-  return { ...parseVerbatim(values.options), queue: values.queue.trim(), args };
+  const args = enteredArguments(values);
+  return { ...parseVerbatim(values.options), queue: values.declared, args };
 }
 
 /**
- * Returns the job that the node makes of such a call, for a schedule or a message.
+ * Returns the job that the node makes of such a call, for a schedule, a message or another queue.
  * @param {Record<string, string>} values
  * @returns {Promise<Api.NewJob>}
  */
 async function jobOfDeclared(values) {
-  return (await postQuery(path`v1/tasks/${values.task.trim()}/preview`, callOf(values))).job;
+  const target = path`v1/tasks/${values.task}/preview`;
+  const { job } = await postQuery(target, callOf(values), parseVerbatim);
+  return { ...job, queue: values.queue };
 }
 
 /**
@@ -176,11 +167,8 @@ function useTask(task) {
   return found.task === task ? found : {};
 }
 
-/**
- * @param {string} key
- * @param {Api.TaskDefinition} definition
- */
-function declaredFields(key, definition) {
+/** @param {{name: string, queue: string, definition: Api.TaskDefinition}} declaration */
+function declaredFields({ name, queue, definition }) {
   const computed = definition.limits?.filter((one) => one.computed) ?? [];
   const limits = computed.map(({ name }) => ({ name, key: "", cost: 1 }));
   const warnings = [
@@ -191,8 +179,8 @@ function declaredFields(key, definition) {
   const batch = definition.options?.batch;
   const per = definition.batch_per?.length ? `, per ${definition.batch_per.join(" and ")}` : "";
   const example = toJson(limits.length ? { limits } : { priority: 9, idempotency_key: "once" });
-  return html`<div class="stack" key=${key}>
-    <input type="hidden" name="declared" value=${JSON.stringify(definition)} />
+  return html`<div class="stack" key="${queue}/${name}">
+    <input type="hidden" name="declared" value=${queue} />
     ${definition.description && html`<p class="muted">${definition.description}</p>`}
     ${batch && html`<p class="muted">It runs in batches of ${batchLimits(batch)}${per}.</p>`}
     ${argumentFields(definition)}
@@ -210,7 +198,7 @@ function declaredFields(key, definition) {
 
 export function TaskFields() {
   const [task, setTask] = useState("");
-  const [typedQueue, setQueue] = useState(/** @type {string | null} */ (null));
+  const [typed, setTyped] = useState(/** @type {{task: string, queue: string} | null} */ (null));
   const [editedFor, setEditedFor] = useState(/** @type {string | null} */ (null));
   /** @type {import("../../lib/polling.js").Polled<Api.WorkerList>} */
   const { data: list } = usePoll(() => get("v1/workers", { limit: 1_000 }), [], 5_000);
@@ -221,12 +209,10 @@ export function TaskFields() {
   const served = [
     ...new Set(workers.flatMap((one) => (one.tasks.includes(task) ? one.queues : []))),
   ];
-  const queue =
-    typedQueue ??
-    declared[0]?.queue ??
-    job?.queue ??
-    (found && served.length === 1 ? served[0] : "");
-  const definition = declared.find((one) => one.queue === queue.trim())?.definition;
+  const own = declared[0]?.queue ?? job?.queue ?? (found && served.length === 1 ? served[0] : "");
+  // A queue that was typed for another task yields to this task's own.
+  const queue = typed && ([task, ""].includes(typed.task) || !own) ? typed.queue : own;
+  const declaration = declarationFor(declared, queue.trim());
   const earlierArguments = job && maskedArguments(job.payload);
   const names = isObject(earlierArguments) ? Object.keys(earlierArguments).join(", ") : "";
   const textOf = (/** @type {Event} */ event) =>
@@ -235,11 +221,8 @@ export function TaskFields() {
   const origin = job
     ? `The options are those of its latest job, ${job.job_id}: ${plural(job.retry.max_attempts ?? 0, "attempt")}.`
     : "No earlier job shows this task's options. Those in its code, such as max_attempts, will not apply unless you enter them.";
-  const undeclaredFields = html`${jsonField("Arguments", "args", "{}", {
-    object: true,
-    rows: 4,
-    hint: names ? `JSON. Its latest job had: ${names}.` : 'JSON, such as {"order": 1042}.',
-  })}
+  const hint = names ? `JSON. Its latest job had: ${names}.` : undefined;
+  const undeclaredFields = html`${argumentFields(undefined, { hint })}
     ${found && !edited && (problem ? notice("warning", problem) : notice(job ? "info" : "warning", origin))}
     <details class="field" onInput=${() => setEditedFor(task)}>
       <summary>Options</summary>
@@ -264,7 +247,7 @@ export function TaskFields() {
         required: true,
         list: "queues",
         value: queue,
-        onInput: (/** @type {Event} */ event) => setQueue(textOf(event)),
+        onInput: (/** @type {Event} */ event) => setTyped({ task, queue: textOf(event) }),
       })}
     </div>
     ${suggestions("tasks", [
@@ -273,7 +256,7 @@ export function TaskFields() {
     ])}
     ${suggestions("queues", served.length ? served : workers.flatMap((one) => one.queues))}
     ${found && missingWorker(list, task, queue.trim())}
-    ${definition ? declaredFields(`${queue}/${task}`, definition) : undeclaredFields}
+    ${declaration ? declaredFields(declaration) : undeclaredFields}
   </div>`;
 }
 
@@ -289,7 +272,8 @@ export function runTaskDialog() {
   /** @param {Record<string, string>} values */
   async function sendOrStart(values) {
     const { key: idempotency_key, message: name, message_value: value } = values;
-    if (!idempotency_key || !name) throw new Error("Enter both a key and a message name.");
+    for (const each of ["key", "message", "message_value"])
+      if (!values[each]) throw new InputError(each, "a message needs it");
     const message = { idempotency_key, name, value: parseVerbatim(value), message_id: messageId };
     /** @type {Api.MessageSent} */
     const sent = await send("POST", "v1/messages", { ...message, job: await jobOf(values) });
@@ -298,11 +282,12 @@ export function runTaskDialog() {
   }
   /** @param {Record<string, string>} values */
   async function submit(values) {
-    if (values.key || values.message) return sendOrStart(values);
+    if (values.key || values.message || values.message_value) return sendOrStart(values);
     /** @type {Api.JobCreated} */
-    const created = values.declared
-      ? await send("POST", path`v1/tasks/${values.task.trim()}/jobs`, callOf(values))
-      : await send("POST", "v1/jobs", await jobOf(values));
+    const created =
+      values.declared === values.queue
+        ? await send("POST", path`v1/tasks/${values.task}/jobs`, callOf(values))
+        : await send("POST", "v1/jobs", await jobOf(values));
     navigate(href("executions", created.execution_id));
     return createdReport(created);
   }
@@ -312,8 +297,11 @@ export function runTaskDialog() {
       <details class="field">
         <summary>Send or start</summary>
         <p>The message goes to the unfinished job that has this key, or else to a new one.</p>
-        <div class="pair">${field("Key", "key", "")} ${field("Message name", "message", "")}</div>
-        ${jsonField("Message value", "message_value", "null", { rows: 3, object: false, hint: "JSON." })}
+        <div class="pair">
+          ${field("Key", "key", "", { exact: true, api: "idempotency_key" })}
+          ${field("Message name", "message", "", { exact: true, api: "name" })}
+        </div>
+        ${jsonField("Message value", "message_value", "", { rows: 3, object: false, optional: true, api: "value", hint: "JSON." })}
       </details>`,
   );
 }

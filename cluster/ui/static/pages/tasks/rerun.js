@@ -1,12 +1,16 @@
-/** Submits a copy of a job with edited arguments. The node makes the copy, so nothing else changes. */
+/** Edits a job's arguments, for a copy or in a schedule. The node applies the edit, so nothing else changes. */
 
-import { formDialog } from "../../components/actions.js";
+import { caveat, formDialog } from "../../components/actions.js";
 import { jsonField } from "../../components/forms.js";
-import { getVerbatim, path, send } from "../../lib/api.js";
+import { getCurrent, getVerbatim, ifMatch, path, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { isObject, LARGE_CHARACTERS, parseVerbatim, toJson } from "../../lib/json.js";
 import { href, navigate } from "../../lib/router.js";
-import { MASK, maskedArguments, sensitiveNames } from "./arguments.js";
+import { nameOf } from "../schedules/controls.js";
+import { ownerNotice } from "../schedules/editor.js";
+import { seenJob } from "../schedules/seen.js";
+import { isCall, MASK, maskedArguments, sensitiveNames } from "./arguments.js";
+import { argumentFields, declarationFor, declarationsOf, enteredArguments } from "./schema-form.js";
 
 const LARGE = "<too large to edit>";
 
@@ -37,6 +41,39 @@ function changes(shown, edited) {
 }
 
 /**
+ * Returns the fields that edit a payload, and the function that makes a request of their values.
+ * @param {any} payload Verbatim.
+ * @param {string} queue
+ */
+async function payloadForm(payload, queue) {
+  /** @type {any} */
+  const shown = editable(maskedArguments(payload));
+  const hidden = sensitiveNames(payload);
+  const hint = hidden.length
+    ? `JSON. A sensitive value stays as it was unless you replace its ${MASK}.`
+    : "JSON.";
+  if (!isObject(shown)) {
+    const options = { object: false, rows: 10, hint };
+    return {
+      fields: jsonField("Payload", "payload", toJson(shown, 2), options),
+      request: (/** @type {Record<string, string>} */ values) =>
+        changes(shown, parseVerbatim(values.payload)),
+    };
+  }
+  const hasNames = isCall(payload) && !("$stored" in shown);
+  const declared = declarationFor(hasNames ? await declarationsOf(payload.task) : [], queue);
+  /** @param {Record<string, string>} values */
+  function request(values) {
+    const edited = enteredArguments(values);
+    const moved = Object.keys(edited).find((name) => edited[name] === MASK && shown[name] !== MASK);
+    if (hidden.length && moved)
+      throw new Error(`Enter the value of ${moved}: ${MASK} cannot move to another name.`);
+    return changes(shown, edited);
+  }
+  return { fields: argumentFields(declared?.definition, { stored: shown, hint }), request };
+}
+
+/**
  * Returns the payload that an execution ran with. Its schedule may have been edited since.
  * @param {Api.JobView} job
  * @param {string} id
@@ -56,20 +93,11 @@ async function payloadOf({ job_id, timetable, version }, id) {
  */
 export async function rerunDialog(job, id) {
   const { queue, task, timetable, idempotency_key, debounce } = job;
-  const payload = await payloadOf(job, id);
-  const shown = editable(maskedArguments(payload));
-  const hidden = sensitiveNames(payload);
+  const { fields, request } = await payloadForm(await payloadOf(job, id), queue);
   /** @param {Record<string, string>} values */
   async function submit(values) {
-    const edited = parseVerbatim(values.args);
-    const renamed =
-      hidden.length &&
-      isObject(shown) &&
-      Object.keys(edited).find((name) => edited[name] === MASK && shown[name] !== MASK);
-    if (renamed)
-      throw new Error(`Enter the value of ${renamed}: ${MASK} cannot move to another name.`);
     /** @type {Api.JobCreated} */
-    const created = await send("POST", path`v1/jobs/${id}/rerun`, changes(shown, edited));
+    const created = await send("POST", path`v1/jobs/${id}/rerun`, request(values));
     navigate(href("executions", created.execution_id));
     return "Submitted a new job.";
   }
@@ -81,12 +109,30 @@ export async function rerunDialog(job, id) {
         ${debounce && " It is not debounced."}
         ${timetable && " It runs once, outside the schedule and its overlap policy."}
       </p>
-      ${jsonField(isObject(shown) ? "Arguments" : "Payload", "args", toJson(shown, 2), {
-        object: isObject(shown),
-        rows: 10,
-        hint: hidden.length
-          ? `JSON. A sensitive value stays as it was unless you replace its ${MASK}.`
-          : "JSON.",
-      })}`,
+      ${fields}`,
+  );
+}
+
+/**
+ * @param {string} id A schedule's job.
+ * @returns {Promise<import("../../lib/html.js").View>}
+ */
+export async function argumentsDialog(id) {
+  const target = path`v1/jobs/${id}`;
+  /** @type {Api.JobView} */
+  const job = await getCurrent(target); // first, so that its version is not newer than the payload
+  const { payload } = await getVerbatim(`${target}?consistency=strong`);
+  const { fields, request } = await payloadForm(payload, job.queue);
+  /** @param {Record<string, string>} values */
+  async function submit(values) {
+    /** @type {Api.JobChanged} */
+    const { status } = await send("PATCH", target, request(values), ifMatch(job.version));
+    if (status === "unchanged") return caveat("Nothing was changed.");
+    return `Saved the arguments of ${nameOf(job)}.`;
+  }
+  const seen = seenJob(job, () => argumentsDialog(id));
+  return formDialog(
+    { title: `Arguments of ${nameOf(job)}`, confirm: "Save", submit, seen },
+    html`${ownerNotice(job)}<p>Runs that have started keep their arguments.</p>${fields}`,
   );
 }

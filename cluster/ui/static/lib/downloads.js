@@ -1,0 +1,55 @@
+/** Saves records as a file: JSON Lines for programs, and CSV for spreadsheets. */
+
+import { toJson } from "./json.js";
+
+/**
+ * Text that a spreadsheet leaves alone. It would compute `=1+1` or `@A1`, and turn `007`, `TRUE` or
+ * `Mar 5` into a value, even between quotes.
+ */
+const PLAIN =
+  /^(?!(true|false)\s*$|(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)\w*\W*\d)[\p{L}{[]/iu;
+
+/**
+ * @param {string[]} parts
+ * @param {string} name
+ * @param {string} type
+ */
+function download(parts, name, type) {
+  const url = URL.createObjectURL(new Blob(parts, { type }));
+  Object.assign(document.createElement("a"), { href: url, download: name }).click();
+  setTimeout(() => URL.revokeObjectURL(url), 60_000);
+}
+
+/**
+ * @param {unknown[]} records
+ * @param {string} name
+ */
+export function downloadLines(records, name) {
+  const lines = records.map((one) => `${toJson(one)}\n`);
+  download(lines, `${name}.jsonl`, "application/x-ndjson");
+}
+
+/**
+ * An apostrophe in front marks a cell as text. A number gets one if a spreadsheet would round it.
+ * @param {unknown} value
+ */
+function cell(value) {
+  if (value == null || value === "") return '""';
+  if (value instanceof Date) return `"${value.toISOString().slice(0, -1).replace("T", " ")}"`;
+  if (typeof value === "boolean" || (typeof value === "number" && Math.abs(value) < 1e15))
+    return `"${value}"`;
+  const text = typeof value === "string" ? value : toJson(value);
+  return `"${PLAIN.test(text) ? "" : "'"}${text.replaceAll('"', '""')}"`;
+}
+
+/**
+ * @param {Record<string, unknown>[]} records Each key is a column. A `Date` is written in UTC.
+ * @param {string} name
+ */
+export function downloadCsv(records, name) {
+  const columns = [...new Set(records.flatMap(Object.keys))];
+  const rows = [columns, ...records.map((one) => columns.map((column) => one[column]))];
+  const lines = rows.map((row) => `${row.map(cell).join(",")}\r\n`);
+  // Without the byte order mark, Excel does not read it as UTF-8.
+  download(["\uFEFF", ...lines], `${name}.csv`, "text/csv");
+}

@@ -1,0 +1,42 @@
+/** The buttons that download the listed executions. */
+
+import { downloadCsv, downloadLines } from "../../lib/downloads.js";
+import { html } from "../../lib/html.js";
+import { isObject } from "../../lib/json.js";
+import { maskedArguments } from "../tasks/arguments.js";
+import { attemptsBegun, errorText } from "./results.js";
+
+/** A job with more arguments has them in one cell. */
+const MAX_COLUMNS = 50;
+
+/** @param {Api.FoundExecution} execution */
+function rowOf(execution) {
+  const { execution_id, job_id, task, queue, state, due_at, finished_at, tags, result } = execution;
+  const failed = execution.attempts.findLast(errorText);
+  const values = maskedArguments(execution.payload);
+  const hasColumns = isObject(values) && Object.keys(values).length <= MAX_COLUMNS;
+  const named = hasColumns ? Object.entries(values) : [];
+  return {
+    execution_id,
+    job_id,
+    task,
+    queue,
+    state,
+    attempts: attemptsBegun(execution),
+    due_utc: new Date(due_at),
+    finished_utc: finished_at && new Date(finished_at),
+    tags: tags?.join(", "),
+    error: failed && errorText(failed),
+    result,
+    ...(!hasColumns && { payload: values }),
+    ...Object.fromEntries(named.map(([name, value]) => [`args.${name}`, value])),
+  };
+}
+
+/** @param {Api.FoundExecution[]} rows */
+export function exportButtons(rows) {
+  const csv = () => downloadCsv(rows.map(rowOf), "executions");
+  const lines = () => downloadLines(rows, "executions");
+  return html`<button type="button" title="Download the rows below for a spreadsheet" onClick=${csv}>Export CSV</button>
+    <button type="button" title="Download the rows below as JSON Lines" onClick=${lines}>Export JSON</button>`;
+}
