@@ -54,11 +54,11 @@ from timeball.cluster.state.model.records import (
     Runs,
 )
 from timeball.cluster.state.model.sizes import (
-    OUTCOME_BYTES,
     execution_bytes,
     is_small,
     job_bytes,
     kept_bytes,
+    past_bytes,
 )
 from timeball.cluster.state.model.start_window import WINDOW_BYTES
 from timeball.cluster.state.model.task_schedules import is_paused_by_hand
@@ -448,7 +448,7 @@ class Store:
         """Measure a schedule again after its history has changed."""
         recurrence = job.recurrence
         assert recurrence is not None
-        size = 0 if recurrence.ended else job.size + OUTCOME_BYTES * len(recurrence.history)
+        size = 0 if recurrence.ended else job.size + past_bytes(recurrence)
         self.queues[job.queue].size += size - recurrence.size
         self.memory.jobs += size - recurrence.size
         recurrence.size = size

@@ -130,7 +130,7 @@ NOT_IN_ARCHIVE = fields(
     Job="executions size",
     Execution="size",
     ExecutionTable="parked pause places waiting_for",
-    Recurrence="live history asked begun successes previous size after_end rounds",
+    Recurrence="live history former known_ms asked begun successes previous size after_end rounds",
     Workflow=(
         "agenda dropping scope schedule_queue time_zone previous_success_ms queues edges size usage"
         " memory_bytes"
@@ -249,6 +249,9 @@ def sample_states():
     busy.apply(PutJob("once", NewJob("r", b"\xc0", busy.now_ms, timetable=once, options=owned)))
     last = Advance(busy.machine.named("once").id, 1, busy.now_ms, (), busy.now_ms, ended=True)
     busy.apply(AdvanceTimetables([last]))
+    for interval_ms in (1_000, 2_000):
+        edited = NewJob("r", b"\xc0", timetable=Timetable((Every(interval_ms, 0),)))
+        busy.apply(PutJob("edited", edited))
     busy.apply(ServeQueues(["r"]), UseStores([StoreUse("r", "shop", "0" * 32, "s3://values")]))
     for action, admins_only in (("takeBackup", True), ("pauseQueue", False)):  # both are dropped
         too_large = AuditNote(AuditRetention(60_000, 1), job=1, admins_only=admins_only)

@@ -24,6 +24,7 @@ Jitter is subtracted from the current time, so all times here are nominal times.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -49,6 +50,7 @@ from timeball.cluster.state.model.records import (
     origin_of,
 )
 from timeball.cluster.state.model.timetables import owed_immediate_ms
+from timeball.cluster.state.schema.definitions import Timetable
 from timeball.cluster.state.schema.operations import Adjustment, Advance, OccurrenceOutcome
 
 PAUSED: Final = "paused"
@@ -269,9 +271,21 @@ class _Step:
 
     def skip(self) -> Advance | None:
         """Skip the times within a pause. Return None if there are none."""
-        timetable = self._timetable
+        recurrence = self._recurrence
         at_ms = self._at_ms
-        to_ms = self._recurrence.skip_to_ms
+        to_ms = recurrence.skip_to_ms
+        # Up to an edit in the pause, these are the times that the schedule had then. Skips on
+        # request fall on the times of the new timetable, which must therefore use them up.
+        for former in [] if recurrence.skips else recurrence.former:
+            if at_ms < former.edited_ms and former.was_paused and not former.timetable.after_end:
+                edited_ms = min(former.edited_ms, to_ms)
+                with suppress(TimetableError):  # the edit may have repaired it
+                    skipped = self._skip_times(former.timetable, edited_ms)
+                    return skipped or self._advance(_Made((), edited_ms))
+        return self._skip_times(self._timetable, to_ms)
+
+    def _skip_times(self, timetable: Timetable, to_ms: int) -> Advance | None:
+        at_ms = self._at_ms
         if is_simple(timetable):
             fate = CountedTimes(timetable, at_ms, to_ms).fate(
                 at_ms, to_ms, OutcomeKind.SKIPPED, PAUSED

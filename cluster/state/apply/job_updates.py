@@ -46,6 +46,7 @@ from timeball.cluster.state.model.records import (
     Runs,
     origin_of,
 )
+from timeball.cluster.state.model.schedule_history import begin_recording, record_timetable
 from timeball.cluster.state.model.schedule_migration import immediate_ms_of
 from timeball.cluster.state.model.schedule_records import (
     ends_at_put,
@@ -363,6 +364,7 @@ def _change_recurring(
     if redefined:
         run_definitions.before_edit(store, job, recurrence, definition.payload)
     has_new_steps = options.workflow != job.options.workflow
+    begin_recording(job, store.level, store.log_time_ms)
     _define(store, job, definition, options)
     job.tenant = _tenant(job, change)
     store.unplan(job)
@@ -406,6 +408,7 @@ def _replan(store: Store, job: Job, recurrence: Recurrence, timetable: Timetable
     is_due = recurrence.planned_ms in job.executions or recurrence.skipping_ms > 0
     if is_due and not timetable.after_end and store.level >= feature_levels.ZONE_CHANGES:
         recurrence.passed_ms = recurrence.planned_ms  # the new rules need not name that time
+    record_timetable(recurrence, store.log_time_ms - offset_ms)
     recurrence.follow(store.share_timetable(timetable), job.id)
     for execution in recurrence.live.values():
         begin_turn(store, execution)

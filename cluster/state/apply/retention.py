@@ -30,8 +30,9 @@ from timeball.cluster.state.model.records import (
     Runs,
     run_details,
 )
+from timeball.cluster.state.model.schedule_history import record_outcome
 from timeball.cluster.state.model.sizes import kept_bytes
-from timeball.cluster.state.model.timetables import outcome_of, record_outcome
+from timeball.cluster.state.model.timetables import outcome_of
 from timeball.cluster.state.model.workflows import RESET, Workflow, workflow_id_of
 from timeball.cluster.state.schema.bounds import (
     INSTRUCTION_KEPT_MS,
@@ -346,7 +347,7 @@ def _drop_execution(store: Store, execution: Execution) -> None:
         if not recurrence.asked or recurrence.asked.pop(execution.nominal_ms, None) is None:
             # A range could not tell whether a replayed run within it is one of those it counts.
             merge = state is not _DEAD or store.level < SEPARATE_DEAD_RUNS
-            record_outcome(recurrence, outcome_of(execution), merge)
+            record_outcome(job, outcome_of(execution), store.level, store.log_time_ms, merge)
             store.recharge_schedule(job)
     if not executions and job.state is not _ACTIVE:
         _drop_job(store, job)

@@ -50,6 +50,10 @@ def rewind_timetable(store: Store, job: Job, from_ms: int, forgotten: list[Execu
     assert recurrence is not None
     present_ms = now_ms - recurrence.offset_ms
     recurrence.skip_to_ms = min(recurrence.skip_to_ms, max(present_ms, 0))
+    if recurrence.known_ms:  # the times of its edits may be wrong, and entries are taken back
+        recurrence.known_ms = max(now_ms, 1)
+        recurrence.former = []
+        store.recharge_schedule(job)
     if job.is_deleted or not _went_ahead(recurrence, present_ms):
         return False
     reopened = recurrence.ended

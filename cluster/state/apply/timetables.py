@@ -42,9 +42,10 @@ from timeball.cluster.state.model.records import (
     Runs,
     origin_of,
 )
+from timeball.cluster.state.model.schedule_history import record_outcome
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES
 from timeball.cluster.state.model.task_schedules import FAILURE
-from timeball.cluster.state.model.timetables import is_planned, record_outcome, was_skipped
+from timeball.cluster.state.model.timetables import is_planned, was_skipped
 from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.operations import (
@@ -163,7 +164,7 @@ def _record_outcomes(store: Store, job: Job, recurrence: Recurrence, item: _Step
         store.events.of_outcome(
             job, kind, outcome.count, outcome.first_ms, outcome.last_ms, outcome.reason
         )
-        record_outcome(recurrence, outcome)
+        record_outcome(job, outcome, store.level, store.log_time_ms)
     store.recharge_schedule(job)
 
 

@@ -28,6 +28,7 @@ from timeball.cluster.state.schema.definitions import (
     ALLOW,
     AttemptError,
     Definition,
+    FormerTimetable,
     Options,
     RetryPolicy,
     Timetable,
@@ -567,6 +568,8 @@ RecurrenceRecord: Any = layout(
     ("resumed_ms", "int", 0),
     ("stopped", "str", ""),  # feature level 23
     ("triggered_ms", "int", 0),
+    ("known_ms", "int", 0),
+    ("former", "list[FormerTimetable]", []),
 )
 NO_IMMEDIATE_RUN: Final = -1
 RunDetails = tuple[Origin | None, Definition | None, int | None]
@@ -671,7 +674,11 @@ class Recurrence:
         self.rounds = NO_ROUNDS
         """The jobs of its name that have runs to finish or to come; see `indexes.rounds`."""
         self.history: list[OccurrenceOutcome] = _EMPTY_LIST
-        """Outcomes of the latest nominal times without an execution, in the order recorded."""
+        """Outcomes of the latest nominal times without an execution; see `schedule_history`."""
+        self.former: list[FormerTimetable] = _EMPTY_LIST
+        """The timetables that the latest edits have replaced, oldest first."""
+        self.known_ms = 0
+        """Those two lists lack nothing after this time (0: not set yet); see `known_since`."""
         self.asked: dict[int, Origin] = _EMPTY_DICT
         """Kept executions that a trigger or backfill created, by nominal time."""
         self.begun: dict[int, Definition] = _EMPTY_DICT
@@ -746,13 +753,13 @@ class Recurrence:
     def stored(self) -> tuple[Any, ...]:
         """Return the fields of a `RecurrenceRecord`, without trailing defaults."""
         begun = _stored_definitions(self.begun)
-        return self._stored(self.history, self.asked, begun, self.successes, self.previous)
+        return self._stored(self.asked, begun, self.successes, self.previous, has_past=True)
 
     def stored_without_definitions(self) -> tuple[Any, ...]:
         """Like `stored`, without the arguments of its runs."""
         # This is the archive's row of a schedule. A run's arguments must be only in its own row,
         # where an erase finds them.
-        return self._stored(self.history, self.asked, _EMPTY_DICT, self.successes, self.previous)
+        return self._stored(self.asked, _EMPTY_DICT, self.successes, self.previous, has_past=True)
 
     def stored_for_run(self, nominal_ms: int, details: RunDetails) -> tuple[Any, ...]:
         """Like `stored`, without what concerns the other runs."""
@@ -760,21 +767,22 @@ class Recurrence:
         # have deleted the run, and the job has then forgotten them.
         origin, definition, previous_ms = details
         return self._stored(
-            _EMPTY_LIST,
             _EMPTY_DICT if origin is None else {nominal_ms: origin},
             _EMPTY_DICT if definition is None else {nominal_ms: definition},
             _EMPTY_LIST,
             _EMPTY_DICT if previous_ms is None else {nominal_ms: previous_ms},
+            has_past=False,
         )
 
     def _stored(
         self,
-        history: list[OccurrenceOutcome],
         asked: dict[int, Origin],
         begun: dict[int, Any],
         successes: list[int],
         previous: dict[int, int],
+        has_past: bool,
     ) -> tuple[Any, ...]:
+        has_newest = has_past and bool(self.known_ms or self.former)
         fields: tuple[Any, ...] = (
             self.timetable,
             self.planned_ms,
@@ -790,7 +798,7 @@ class Recurrence:
             self.pause_reason,
             self.parked,
             self.skip_to_ms,
-            history,
+            self.history if has_past else _EMPTY_LIST,
             asked,
             begun,
             self.ran_early,
@@ -808,9 +816,12 @@ class Recurrence:
             or self.resumed_ms
             or self.stopped
             or self.triggered_ms
+            or has_newest
         ):
             newer = (self.caught_up_ms, self.resume_ms, self.skips, self.skipping_ms)
             fields = (*fields, self.deleted, *newer, self.immediate_ms, self.resumed_ms)
+            if has_newest:
+                return (*fields, self.stopped, self.triggered_ms, self.known_ms, self.former)
             is_newest = self.stopped or self.triggered_ms
             return (*fields, self.stopped, self.triggered_ms) if is_newest else fields
         if self.deleted:
@@ -839,6 +850,8 @@ class Recurrence:
         recurrence.triggered_ms = record.triggered_ms
         recurrence.skip_to_ms = record.skip_to_ms
         recurrence.history = record.history or _EMPTY_LIST
+        recurrence.former = record.former or _EMPTY_LIST
+        recurrence.known_ms = record.known_ms
         recurrence.asked = record.asked or _EMPTY_DICT
         recurrence.begun = _loaded_definitions(record.begun) if record.begun else _EMPTY_DICT
         recurrence.ran_early = record.ran_early or _EMPTY_LIST

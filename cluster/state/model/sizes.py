@@ -14,7 +14,7 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.model.durable import RECORD_BYTES
-from timeball.cluster.state.model.records import Attempt, Execution, Job, payload_of
+from timeball.cluster.state.model.records import Attempt, Execution, Job, Recurrence, payload_of
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import (
@@ -39,7 +39,7 @@ _CHARACTER: Final = 4
 JOB_BYTES: Final = 250
 EXECUTION_BYTES: Final = 450
 """Includes the first attempt, so that leasing accepted work needs no further room."""
-OUTCOME_BYTES: Final = 200
+_OUTCOME: Final = 200
 """One entry of a schedule's history."""
 _ATTEMPT: Final = 200
 _SCHEDULE: Final = 1_500
@@ -144,7 +144,7 @@ def own_bytes(payload: bytes, partition_key: str, key: str, timetable: Timetable
     size = JOB_BYTES + len(payload) + string_bytes(partition_key)
     if key:
         size += _STRUCT + string_bytes(key)
-    return size if timetable is None else size + _timetable_bytes(timetable)
+    return size if timetable is None else size + _SCHEDULE + _timetable_bytes(timetable)
 
 
 def profile_bytes(profile: WorkerProfile) -> int:
@@ -206,11 +206,19 @@ def _strings_bytes(texts: tuple[str, ...]) -> int:
 
 def is_small(timetable: Timetable) -> bool:
     """Return whether a cache may keep a timetable without counting its size."""
-    return _timetable_bytes(timetable) <= 3 * _SCHEDULE
+    return _timetable_bytes(timetable) <= 2 * _SCHEDULE
+
+
+def past_bytes(recurrence: Recurrence) -> int:
+    """Return the size of a schedule's history and of its former timetables."""
+    size = _OUTCOME * len(recurrence.history)
+    for former in recurrence.former:
+        size += 2 * _STRUCT + _timetable_bytes(former.timetable)
+    return size
 
 
 def _timetable_bytes(timetable: Timetable) -> int:
-    size = _SCHEDULE + _STRUCT * (len(timetable.rules) + len(timetable.exclusions))
+    size = _STRUCT * (len(timetable.rules) + len(timetable.exclusions))
     for rule in timetable.rules:
         if isinstance(rule, At):
             size += _NUMBER * len(rule.times_ms)

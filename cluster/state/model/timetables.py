@@ -1,4 +1,4 @@
-"""A recurring job's occurrences: their order when they overlap, and their history.
+"""A recurring job's occurrences: their order when they overlap, and their outcomes.
 
 An occurrence is active from its due time until it ends, including retries. A job's occurrences form
 a line: leased ones first, then suspended ones, then those waiting for a retry, then the rest by due
@@ -9,9 +9,6 @@ A line also has the leased runs of the other jobs of its name (see `indexes.roun
 those that allow overlap. So a returning customer's bill waits while the ended schedule's last run
 is running, but not while it sleeps or waits for a retry. The timers of a name that have not begun
 are one series. They share their whole line, so that they begin in the order of their times.
-
-The history is bounded, and has the nominal times that have no execution record. Consecutive times
-with the same outcome are merged into one entry. All-time totals are counted in `Recurrence`.
 """
 
 # Compiled with mypyc.
@@ -32,7 +29,6 @@ from timeball.cluster.state.model.records import (
     origin_of,
 )
 from timeball.cluster.state.model.schedule_migration import immediate_ms_of
-from timeball.cluster.state.schema.bounds import HISTORY_KEPT
 from timeball.cluster.state.schema.feature_levels import KEY_HOLDERS_FIRST, PUNCTUAL_TIMERS, ROUNDS
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 
@@ -148,30 +144,6 @@ def was_ahead(ended: Execution, waiting: Execution) -> bool:
     is_earlier = (ended.due_ms, ended.sequence) < (waiting.due_ms, waiting.sequence)
     # Its place can no longer be computed, as it has ended. One that had a lease led the line.
     return ended.token > 0 or (is_earlier and not waiting.token)
-
-
-def record_outcome(recurrence: Recurrence, outcome: OccurrenceOutcome, merge: bool = True) -> None:
-    """Append an outcome or merge it into the last one; keep at most `bounds.HISTORY_KEPT`."""
-    history = recurrence.history
-    if not history:
-        # An empty list is shared by all schedules, so it must be replaced and not changed.
-        recurrence.history = [outcome]
-        return
-    latest = history[-1]
-    if (
-        merge
-        and (latest.kind, latest.reason) == (outcome.kind, outcome.reason)
-        # Outcomes may arrive out of order, as retention deletes runs by the time of their end.
-        and latest.last_ms < outcome.first_ms
-    ):
-        count = latest.count + outcome.count
-        history[-1] = OccurrenceOutcome(
-            latest.first_ms, outcome.last_ms, count, outcome.kind, outcome.reason
-        )
-        return
-    if len(history) >= HISTORY_KEPT:
-        del history[0]
-    history.append(outcome)
 
 
 def outcome_of(execution: Execution) -> OccurrenceOutcome:

@@ -86,6 +86,8 @@ MAX_API_KEY_QUEUES: Final = 32
 
 HISTORY_KEPT: Final = 100
 """Entries in a recurring job's timetable history."""
+FORMER_TIMETABLES_KEPT: Final = 10
+"""Timetables that a recurring job remembers, after edits have replaced them."""
 MAX_BUFFERED: Final = 1_000
 """Runs of one job that wait for their turn under the overlap rule `buffer_all`."""
 MAX_SKIPS: Final = 100

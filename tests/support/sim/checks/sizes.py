@@ -7,7 +7,7 @@ from collections import Counter
 from timeball.cluster.state.indexes.key_costs import key_bytes
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import ExecutionState
-from timeball.cluster.state.model.sizes import OUTCOME_BYTES, execution_bytes, job_bytes
+from timeball.cluster.state.model.sizes import execution_bytes, job_bytes, past_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.feature_levels import KEY_COSTS
 from timeball.cluster.state.store import EndedJob
@@ -49,7 +49,7 @@ def sizes_add_up(machine: StateMachine) -> bool:
         if job.size != job_bytes(job):
             return False
         if not job.timetable_ended:
-            unfinished[job.queue] += job.size + OUTCOME_BYTES * len(job.recurrence.history)
+            unfinished[job.queue] += job.size + past_bytes(job.recurrence)
         for execution in store.executions_of(job):
             size = execution_bytes(execution)
             if execution.state is ExecutionState.DEAD:
