@@ -76,6 +76,8 @@ class StartBulk(BulkSelection, frozen=True, kw_only=True):
     """Body of `POST /v1/bulk`. `expected` is the preview's `matched`, to show progress against."""
 
     expected: Annotated[int, Meta(ge=0, le=MAX_INDEX)] | None = None
+    counted_at: Instant | None = None
+    """The preview's. Jobs that were submitted later, or for a retry died later, are left out."""
 
 
 class LeftAlone(Answer, frozen=True):
@@ -102,6 +104,8 @@ class BulkPreview(BulkCounts, frozen=True, kw_only=True):
     """What a bulk action would do now, given enough room. With a `cursor`, only a part of it."""
 
     cursor: str | None = None
+    counted_at: str | None = None
+    """The cluster's time of this count. Pass that of the first part to the action."""
 
 
 class BulkAction(BulkCounts, frozen=True, kw_only=True):

@@ -37,6 +37,12 @@ def parse_conditions(
     return conditions, queue
 
 
+def end_before(conditions: dict[str, str], name: str, time_ms: int) -> None:
+    """Set an upper bound on a time, unless the conditions have an earlier one."""
+    if name not in conditions or parse_timestamp(conditions[name], name) > time_ms:
+        conditions[name] = render_timestamp(time_ms)
+
+
 async def run_given_as_job(call: ScopedCall, wanted: messages.BulkFilter) -> str:
     """Return a valid filter's `job` if that is the id of one run, and so selects all; else ""."""
     parameters, _ = parse_search(_conditions(wanted))

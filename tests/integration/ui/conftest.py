@@ -1,6 +1,7 @@
 """A browser, and three nodes with TLS and API keys. Every page is watched for errors."""
 
 import re
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest_asyncio
@@ -23,10 +24,14 @@ class Tab:
         self.page, self.base = page, base
         self.problems = []
         self.requests = []
+        self._pending = set()
         page.on("console", self._on_console)
         page.on("pageerror", lambda error: self.problems.append(f"exception: {error}"))
         page.on("dialog", lambda dialog: self.problems.append(f"dialog: {dialog.message}"))
         page.on("request", self._on_request)
+        page.on("requestfinished", lambda request: self._pending.discard(request))
+        page.on("requestfailed", lambda request: self._pending.discard(request))
+        page.on("domcontentloaded", lambda _: self._pending.clear())
 
     def _on_console(self, message):
         if message.type == "error":
@@ -34,6 +39,7 @@ class Tab:
 
     def _on_request(self, request):
         self.requests.append(request.url)
+        self._pending.add(request)
         if not request.url.startswith(f"{self.base}/"):
             self.problems.append(f"outside request: {request.url}")
 
@@ -50,6 +56,13 @@ class Tab:
         await self.page.goto(f"{self.base}/ui/#/{route}")
         await self.page.evaluate("new Promise(requestAnimationFrame)")
         await until_loaded(self.page)
+
+    async def idle(self):
+        """Wait until the page has its responses, and they have led to no further request."""
+        sent = None
+        while self._pending or sent != len(self.requests):
+            sent = len(self.requests)
+            await self.page.evaluate("new Promise((resolve) => setTimeout(resolve, 50))")
 
     def button(self, name):
         return self.page.get_by_role("button", name=name, exact=True)
@@ -93,9 +106,8 @@ async def client(cluster):
         yield client
 
 
-@pytest_asyncio.fixture(loop_scope="session")
-async def open_tab(browser):
-    """Opens a base URL in a new browser profile. The test fails if the page has a problem."""
+@asynccontextmanager
+async def tab_opener(browser):
     tabs = []
 
     async def open_tab(base, key=None, **options):
@@ -113,6 +125,20 @@ async def open_tab(browser):
     for tab in tabs:
         await tab.page.context.close()
     assert problems == []
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def open_tab(browser):
+    """Opens a base URL in a new browser profile. The test fails if the page has a problem."""
+    async with tab_opener(browser) as open_tab:
+        yield open_tab
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def lasting_tabs(browser):
+    """Like `open_tab`, for tabs that the tests of a module share."""
+    async with tab_opener(browser) as open_tab:
+        yield open_tab
 
 
 @pytest_asyncio.fixture(loop_scope="session")

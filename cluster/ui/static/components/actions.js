@@ -105,8 +105,7 @@ function isConflict(error) {
  * @param {boolean} [isFormOpen]
  */
 function failureText(error, isFormOpen) {
-  if (isConflict(error))
-    return "This has changed since the page showed it, so nothing was done. Look at it again.";
+  if (isConflict(error)) return "This has changed since the page showed it, so nothing was done.";
   if (!(error instanceof ApiError && error.uncertain)) return messageOf(error);
   const advice =
     isFormOpen && hasUnanswered()

@@ -173,7 +173,7 @@ function bulkDialog(verb, selection, total, history) {
     if (steps.length) showDialog(await retryAllDialog(steps));
     const others = refused - steps.length;
     if (others > 0) return caveat(`${report} ${count(others)} could not be: open one to see why.`);
-    if (matched < total) return caveat(`${report} ${count(total - matched)} were no longer found.`);
+    if (matched < total) return caveat(`${report} ${count(total - matched)} no longer matched.`);
     return moved.value ? report : undefined;
   }
   const scope = Object.entries({

@@ -132,3 +132,17 @@ async def test_rule_is_created_replaced_or_deleted_only_as_it_was_seen():
     await cluster.admin("POST", f"{path}/test")
     await cluster.race("DELETE", path, [None, None], if_match=current)
     assert (await cluster.ask(ADMIN, "PUT", path, rules[0], if_match=current)).status == 412
+
+
+@virtual
+async def test_bulk_action_is_bounded_by_the_time_of_its_preview():
+    cluster = await Cluster().start()
+    for action in ("empty", "cancel"):
+        selection = {"action": action, "filter": {"queue": action}}
+        await cluster.admin("POST", "/v1/jobs", {"queue": action})
+        counted_at = (await cluster.admin("POST", "/v1/bulk/preview", selection))["counted_at"]
+        await asyncio.sleep(0.01)
+        await cluster.admin("POST", "/v1/jobs", {"queue": action})
+        started = await cluster.admin("POST", "/v1/bulk", selection | {"counted_at": counted_at})
+        ended = await cluster.admin("GET", f"/v1/bulk/{started['bulk_id']}?wait_ms=5000")
+        assert (ended["state"], ended["changed"]) == ("finished", 1)

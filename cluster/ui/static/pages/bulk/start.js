@@ -135,6 +135,7 @@ function added(total, part) {
     asked_to_stop: total.asked_to_stop + part.asked_to_stop,
     left_alone: [...groups.values()],
     cursor: part.cursor,
+    counted_at: total.counted_at ?? part.counted_at,
   };
 }
 
@@ -191,7 +192,7 @@ function previewText(action, counts, selected) {
   if (!counts.matched) return html`<p><strong>Nothing matches.</strong></p>`;
   return html`<p><strong>${count(counts.matched)} matched, ${count(counts.changed)} will be ${KINDS[action].done}.</strong></p>
     ${exceptions(counts)}
-    ${counts.changed > 0 && !selected && html`<p class="muted">Jobs that are submitted before you confirm are included; later ones are not.</p>`}`;
+    ${counts.changed > 0 && !selected && html`<p class="muted">Jobs that ${action === "retry" ? "die" : "are submitted"} after this count are left alone.</p>`}`;
 }
 
 /**
@@ -228,7 +229,11 @@ function BulkDialog({ action, filter, difference, selected }) {
   async function submit(values) {
     if (moves) await checkQueue(values, target.trim());
     /** @type {Api.BulkAction} */
-    const started = await send("POST", "v1/bulk", { ...selection, expected: counts?.matched });
+    const started = await send("POST", "v1/bulk", {
+      ...selection,
+      expected: counts?.matched,
+      counted_at: counts?.counted_at,
+    });
     navigate(href("bulk", started.bulk_id));
     return undefined;
   }

@@ -1,6 +1,6 @@
 /** Lists, creates and revokes API keys. */
 
-import { dialogButton, formDialog, showDialog } from "../../components/actions.js";
+import { caveat, dialogButton, formDialog, showDialog } from "../../components/actions.js";
 import { checkbox, field } from "../../components/forms.js";
 import { Card, empty, loaded, notice } from "../../components/layout.js";
 import { pager, table } from "../../components/table.js";
@@ -76,13 +76,15 @@ function createDialog() {
       ...(values.limits && { limits: splitList(values.limits) }),
       expires_after_ms: values.days ? Number(values.days) * DAY : null,
     });
+    if (!key) {
+      const lost = `Key ${name} was created, but the response with its secret was lost.`;
+      return caveat(`${lost} Revoke it, and create it again.`);
+    }
     const warning = notice(
       "warning",
       "Copy the key now. It is not stored, and cannot be shown again.",
     );
-    showDialog(
-      formDialog({ title: `API key ${name}` }, [codeBlock("API key", key ?? ""), warning]),
-    );
+    showDialog(formDialog({ title: `API key ${name}` }, [codeBlock("API key", key), warning]));
     return undefined;
   }
   return formDialog(

@@ -1,6 +1,7 @@
 /** The dialog that creates or edits a notification rule. */
 
-import { formDialog } from "../../components/actions.js";
+import { caveat, formDialog } from "../../components/actions.js";
+import { factsOf } from "../../components/conflicts.js";
 import {
   checkbox,
   choice,
@@ -10,7 +11,7 @@ import {
   formValues,
 } from "../../components/forms.js";
 import { notice } from "../../components/layout.js";
-import { BASE_URL, get, getVerbatim, path, send } from "../../lib/api.js";
+import { ApiError, BASE_URL, get, getVerbatim, ifMatch, path, send } from "../../lib/api.js";
 import { splitList } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { canOnCluster, directoryUrl, proxiedUrls } from "../../lib/session.js";
@@ -22,6 +23,7 @@ import {
   enteredArguments,
 } from "../tasks/schema-form.js";
 
+/** @import {View} from "../../lib/html.js" */
 /** @typedef {Api.NotificationRuleView} Rule */
 /** @typedef {"queues" | "tasks" | "tags" | "schedules" | "workflows"} FilterName */
 /** @typedef {{text: string, filters: FilterName[], wait?: [label: string, ms: number]}} Kind */
@@ -192,7 +194,37 @@ async function currentRule(name, read = get) {
   return (await read(`${RULES}?consistency=strong`)).rules.find((one) => one.name === name);
 }
 
-/** @param {string} [edited] The rule's name. Without one, the dialog creates a rule. */
+/**
+ * A dialog's `seen` for a rule.
+ * @param {Rule} rule
+ * @param {(rule: Rule) => View | Promise<View>} dialog
+ */
+export function seenRule(rule, dialog) {
+  const { task, args, queue } = rule.job;
+  const facts = {
+    "Notify when": rule.description,
+    ...factsOf({ task, ...args }),
+    "Queue of the notifications": queue,
+    ...factsOf({
+      group_events_for_ms: rule.group_ms,
+      say_when_it_has_cleared: rule.send_cleared,
+      include_output: rule.include_output,
+      links_begin_with: rule.ui_url,
+      owner: rule.owner,
+    }),
+  };
+  async function again() {
+    const current = await currentRule(rule.name);
+    if (!current) throw new Error(`Rule ${rule.name} has been deleted.`);
+    return dialog(current);
+  }
+  return { facts, again };
+}
+
+/**
+ * @param {string} [edited] The rule's name. Without one, the dialog creates a rule.
+ * @returns {Promise<View>}
+ */
 export async function ruleDialog(edited) {
   const [rule, exact] = edited
     ? await Promise.all([currentRule(edited), currentRule(edited, getVerbatim)])
@@ -200,15 +232,21 @@ export async function ruleDialog(edited) {
   if (edited && !(rule && exact)) throw new Error(`Rule ${edited} has been deleted.`);
   const args = exact?.job.args ?? {};
   const tasks = await declarationsOf();
-  let unused = "";
   /** @param {Record<string, string>} values */
   async function submit(values) {
     const name = rule?.name ?? values.name;
-    // Saving would replace a rule of the same name. A repeated attempt may find its own rule.
-    if (!rule && name !== unused && (await currentRule(name)))
-      throw new Error(`A rule named ${name} exists: edit it, or choose another name.`);
-    unused = name;
-    await send("PUT", `${RULES}/${path`${name}`}`, definitionOf(values, rule, args));
+    const condition = rule ? ifMatch(rule.version) : { "If-None-Match": "*" };
+    const definition = definitionOf(values, rule, args);
+    /** @type {Api.NotificationRuleChanged} */
+    const { status } = await send("PUT", `${RULES}/${path`${name}`}`, definition, condition).catch(
+      (error) => {
+        const taken = !rule && error instanceof ApiError && error.status === 412;
+        throw taken
+          ? new Error(`A rule named ${name} exists: edit it, or choose another name.`)
+          : error;
+      },
+    );
+    if (status === "unchanged") return caveat("Nothing was changed.");
     return `Saved rule ${name}.`;
   }
   return formDialog(
@@ -217,6 +255,7 @@ export async function ruleDialog(edited) {
       confirm: "Save",
       wide: true,
       submit,
+      seen: rule && seenRule(rule, () => ruleDialog(rule.name)),
     },
     html`${rule?.owner && notice("warning", `This rule is managed by ${rule.owner}, which will overwrite your changes.`)}
       <${RuleFields} rule=${rule} args=${args} tasks=${tasks} />`,

@@ -4,12 +4,20 @@ import { actionButton, dialogButton, formDialog } from "../../components/actions
 import { Card, empty, loaded, PageHeader } from "../../components/layout.js";
 import { table } from "../../components/table.js";
 import { ago, badge, codeBlock, link } from "../../components/values.js";
-import { get, path, send } from "../../lib/api.js";
+import { get, ifMatch, path, send } from "../../lib/api.js";
 import { count } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { can, canSomewhere, connectionCommands } from "../../lib/session.js";
-import { channelOf, DEFAULT_QUEUE, MAIL_TASK, RULES, ruleDialog, SLACK_TASK } from "./editor.js";
+import {
+  channelOf,
+  DEFAULT_QUEUE,
+  MAIL_TASK,
+  RULES,
+  ruleDialog,
+  SLACK_TASK,
+  seenRule,
+} from "./editor.js";
 
 /** @import {Rule} from "./editor.js" */
 
@@ -83,24 +91,33 @@ function controls(rule) {
   if (!can("admin", rule.job.queue)) return null;
   const { name } = rule;
   const subject = `rule ${name}`;
-  const target = `${RULES}/${path`${name}`}`;
   async function test() {
-    await send("POST", `${target}/test`);
+    await send("POST", `${RULES}/${path`${name}`}/test`);
     return `Submitted a test of rule ${name}. A worker delivers it.`;
-  }
-  function deleteDialog() {
-    const submit = () => send("DELETE", target).then(() => `Deleted rule ${name}.`);
-    return formDialog(
-      { title: `Delete rule ${name}?`, confirm: "Delete", danger: true, submit },
-      html`<p>It sends nothing more, and its undelivered notifications are cancelled.
-        ${rule.owner && ` ${rule.owner} manages it, and may create it again.`}</p>`,
-    );
   }
   return [
     actionButton("Test", subject, test),
     dialogButton("Edit", subject, () => ruleDialog(name)),
-    dialogButton("Delete", subject, deleteDialog),
+    dialogButton("Delete", subject, () => deleteDialog(rule)),
   ];
+}
+
+/**
+ * @param {Rule} rule
+ * @returns {import("../../lib/html.js").View}
+ */
+function deleteDialog(rule) {
+  const { name, owner, version } = rule;
+  async function submit() {
+    await send("DELETE", `${RULES}/${path`${name}`}`, {}, ifMatch(version));
+    return `Deleted rule ${name}.`;
+  }
+  const seen = seenRule(rule, deleteDialog);
+  return formDialog(
+    { title: `Delete rule ${name}?`, confirm: "Delete", danger: true, submit, seen },
+    html`<p>It sends nothing more, and its undelivered notifications are cancelled.
+      ${owner && ` ${owner} manages it, and may create it again.`}</p>`,
+  );
 }
 
 /**
