@@ -53,6 +53,7 @@ PROGRAMS = {
     "docker-compose": (Package("conda-forge", "docker-compose", "5.5.1"), "bin/docker-compose"),
     "weed": (Package("conda-forge", "seaweedfs", "4.18"), "bin/weed"),  # an S3 server
     "age": (Package("conda-forge", "age", "1.3.1"), "bin/age"),
+    "geckodriver": (Package("conda-forge", "geckodriver", "0.37.1"), "bin/geckodriver"),
     "oauth2-proxy": (Package("conda-forge", "oauth2-proxy", "7.15.1"), "bin/oauth2-proxy"),
     "go": (Package("conda-forge", "go-nocgo", "1.26.3"), "bin/go"),  # needs no C compiler
     "java": (Package("conda-forge", "openjdk", "21.0.10"), "bin/java"),
