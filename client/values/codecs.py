@@ -65,6 +65,7 @@ def register(codec: Codec) -> None:
         raise ValueError(f"{what} comes after a task that uses it; call app.codec before that")
     _by_class[cls] = codec
     is_taught.cache_clear()
+    model_of.cache_clear()
     if issubclass(cls, (*_CONTAINERS, *_STANDARD, enum.Enum, bytes)) or attributes_of(cls):
         hidden.add(cls)
 
@@ -96,6 +97,14 @@ def find(kind: Any) -> Codec | None:
 def is_taught(cls: Any) -> bool:
     """Return whether a class has a codec, or is one of numpy's scalars."""
     return find(cls) is not None or numpy_values.is_scalar_class(cls)
+
+
+@functools.lru_cache(maxsize=1_024)
+def model_of(cls: Any) -> pydantic_models.Model | None:
+    """Examine a Pydantic model's class once. None for one with a codec, and for any other class."""
+    if pydantic_models.is_model_class(cls) and not is_taught(cls):
+        return pydantic_models.Model(cls)
+    return None
 
 
 def named(name: str) -> Codec:

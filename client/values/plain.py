@@ -79,7 +79,8 @@ _BYTES_AS: dict[str, pydantic_models.Convert] = {
 """The hints for Pydantic's ways of writing bytes in a field of type `Any`."""
 _EXACT = frozenset({str, int, bool, type(None)})
 """Types whose values always travel unchanged."""
-_COMMON = frozenset({*_EXACT, float, dict, *_CONTAINERS.values(), *_NATIVE})
+_SIMPLE = _EXACT | {float}
+_COMMON = frozenset({*_SIMPLE, dict, *_CONTAINERS.values(), *_NATIVE})
 
 
 # --- encoding --------------------------------------------------------------------------------
@@ -87,14 +88,17 @@ _COMMON = frozenset({*_EXACT, float, dict, *_CONTAINERS.values(), *_NATIVE})
 
 def encode_extension(value: Any) -> Any:
     """Encode a value that has a codec, or is numpy's or a model; else `INSIDE`. Raises Altered."""
-    kind = type(value)
+    kind: Any = type(value)
+    if (model := codecs.model_of(kind)) is not None:
+        try:
+            return model.dump(value, add_tags)
+        except (ValueError, TypeError) as error:
+            raise _undumped(value, error) from None
     if (codec := codecs.find(kind)) is not None:
         return _encode_with(codec, value)
     if numpy_values.is_scalar_class(kind):
         item = numpy_values.item_of(value)
         return _encode_with(codecs.named("numpy:ndarray"), value) if item is None else item
-    if pydantic_models.is_model_class(kind):
-        return dumped(lambda model: pydantic_models.dump(model, add_tags), value)
     return INSIDE
 
 
@@ -102,10 +106,14 @@ def dumped(dump: pydantic_models.Convert, value: Any) -> Any:
     """Return what Pydantic makes of a value. Raises `Altered`."""
     try:
         return dump(value)
-    except Altered:
-        raise
     except (ValueError, TypeError) as error:
-        raise Altered(f"Pydantic cannot serialise this {type(value).__name__}: {error}") from None
+        raise _undumped(value, error) from None
+
+
+def _undumped(value: Any, error: Exception) -> Altered:
+    if isinstance(error, Altered):
+        return error
+    return Altered(f"Pydantic cannot serialise this {type(value).__name__}: {error}")
 
 
 def _encode_with(codec: Codec, value: Any) -> Any:
@@ -297,12 +305,12 @@ def _is_standard_time(kind: type) -> bool:
 
 def decode_other(kind: type, value: Any) -> Any:
     """Convert a value to a type that msgspec does not know."""
+    if isinstance(kind, type) and (model := codecs.model_of(kind)) is not None:
+        return model.load(value, remove_tags)
     if (codec := codecs.find(kind)) is not None:
         return decode_with(codec, value)
     if _is_standard_time(kind):
         return msgspec.convert(value, standard_class(kind))
-    if pydantic_models.is_model_class(kind):
-        return pydantic_models.load(kind, value, remove_tags)
     kind = get_origin(kind) or kind
     if numpy_values.is_scalar_class(kind):
         if isinstance(value, dict):
@@ -354,12 +362,14 @@ def copy_plain(plain: Any) -> Any:
 
 def _check_storable(plain: Any, depth: int) -> None:
     """Refuse here, by argument, what a node would refuse for the whole payload."""
-    if type(plain) is float and not math.isfinite(plain):
-        raise Altered(f"{plain} cannot be stored; send None or a string instead")
-    if isinstance(plain, dict | list):
+    kind = type(plain)
+    if kind is float:
+        if not math.isfinite(plain):
+            raise Altered(f"{plain} cannot be stored; send None or a string instead")
+    elif kind is dict or kind is list:
         if depth > MAX_DEPTH:
             raise RecursionError  # `to_plain` gives it the same text as a value with a cycle
-        for inner in plain.values() if isinstance(plain, dict) else plain:
+        for inner in plain.values() if kind is dict else plain:
             if type(inner) not in _EXACT:
                 _check_storable(inner, depth + 1)
 
@@ -369,8 +379,12 @@ def _compare(
 ) -> None:
     """Add the hints that make `decoded` equal to `sent`, innermost first. Raises `Altered`."""
     kind: Any = type(sent)
-    if (kind in _EXACT or kind is float) and kind is type(decoded) and sent == decoded:
-        return
+    if kind is type(decoded):
+        if kind in _SIMPLE and sent == decoded:
+            return
+        if kind not in _COMMON and (model := codecs.model_of(kind)) is not None:
+            _compare_models(model.field_names, sent, decoded, path, hints, choices)
+            return
     if kind not in _COMMON and codecs.is_taught(kind):
         if (codec := codecs.find(kind)) is not None:
             _compare_coded(codec, sent, decoded, path, hints, choices)
@@ -408,17 +422,6 @@ def _compare(
             for name, base in _CONTAINERS.items():
                 if isinstance(sent, base) and not isinstance(decoded, base):
                     hints.append([name, *path])
-    elif kind is type(decoded) and pydantic_models.is_model_class(kind):
-        for name in kind.model_fields:
-            _compare(getattr(sent, name), getattr(decoded, name), (*path, name), hints, choices)
-        if not _is_same(sent.model_extra, decoded.model_extra):
-            raise Altered("the model's extra fields would not arrive as they are", path)
-        if not _is_same(sent.__pydantic_private__, decoded.__pydantic_private__):
-            raise Altered("the model's private attributes would be lost; make them fields", path)
-        # All fields travel, so all would count as set, and `exclude_unset` would behave
-        # differently.
-        if unset := sorted(decoded.model_fields_set - sent.model_fields_set):
-            hints.append([UNSET_FIELDS + ",".join(unset), *path])
     elif kind is type(decoded) and (names := _field_names(kind)) is not None:
         for name in names:
             # A private field with `compare=False` is a cache, which may differ after decoding.
@@ -435,6 +438,29 @@ def _compare(
             except ValueError:  # a validator has changed it
                 continue
         raise _different(sent, decoded, path)
+
+
+def _compare_models(
+    names: Sequence[str],
+    sent: Any,
+    decoded: Any,
+    path: Place,
+    hints: list[TypeHint],
+    choices: Mapping[str, type],
+) -> None:
+    for name in names:
+        given = getattr(sent, name)
+        arrived = getattr(decoded, name)
+        # Most fields are simple, and a call for each would double the time.
+        if type(given) not in _SIMPLE or type(given) is not type(arrived) or given != arrived:
+            _compare(given, arrived, (*path, name), hints, choices)
+    if not _is_same(sent.__pydantic_extra__, decoded.__pydantic_extra__):
+        raise Altered("the model's extra fields would not arrive as they are", path)
+    if not _is_same(sent.__pydantic_private__, decoded.__pydantic_private__):
+        raise Altered("the model's private attributes would be lost; make them fields", path)
+    # All fields travel, so all would count as set, and `exclude_unset` would behave differently.
+    if unset := decoded.__pydantic_fields_set__ - sent.__pydantic_fields_set__:
+        hints.append([UNSET_FIELDS + ",".join(sorted(unset)), *path])
 
 
 def _is_read_otherwise(kind: type) -> bool:
@@ -523,6 +549,8 @@ def _compare_scalar(
 
 def _is_same(sent: Any, decoded: Any) -> bool:
     """Like `==`, also for values that hold arrays, or objects that only a codec can compare."""
+    if sent is decoded:
+        return True
     if (verdict := own_verdict(sent, decoded)) is not None:
         return verdict
     return have_equal_parts(sent, decoded)

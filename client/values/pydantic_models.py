@@ -10,8 +10,7 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeGuard, get_args, get_origin
 
 import msgspec
@@ -20,6 +19,8 @@ if TYPE_CHECKING:
     from pydantic import BaseModel, TypeAdapter
 
 TAG = "$typed"
+_TAGGED = f'{{"{TAG}":'.encode()
+_encode_json = msgspec.json.Encoder(enc_hook=str).encode
 Convert = Callable[[Any], Any]
 
 
@@ -62,7 +63,7 @@ def has_constraints(annotation: Any) -> bool:
 
 
 def json_schema(annotation: Any, ref_template: str, generator: Any) -> dict[str, Any]:
-    """Return the JSON Schema of what `dump` produces. Raises TypeError or Pydantic's errors."""
+    """Return the JSON Schema of a dumped value. Raises TypeError or Pydantic's errors."""
     by_alias = is_model_class(annotation) and _has_ambiguous_names(annotation)
     return _adapter(annotation).json_schema(
         by_alias=by_alias, ref_template=ref_template, schema_generator=generator
@@ -82,32 +83,45 @@ def _is_constraint(metadata: object) -> bool:
     return not packages.isdisjoint({"pydantic", "annotated_types"})
 
 
-def dump(model: BaseModel, add_tags: Convert) -> Any:
-    """Return a model as JSON-compatible data. Raises ValueError.
+class Model:
+    """What is known of a model's class, so that each of many instances costs little."""
 
-    The keys are its field names, unless `load` would take one of them for another field's alias.
-    """
-    by_alias = _has_ambiguous_names(type(model))
-    return _dump(functools.partial(model.model_dump, by_alias=by_alias), add_tags)
+    def __init__(self, kind: type[BaseModel]) -> None:
+        self._kind = kind
+        self._by_alias = _has_ambiguous_names(kind)
+        self.field_names = tuple(kind.model_fields)
+
+    def dump(self, model: BaseModel, add_tags: Convert) -> Any:
+        """Return a model as JSON-compatible data. Raises ValueError.
+
+        The keys are its field names, unless `load` would take one for another field's alias.
+        """
+        return _dump(self._kind.model_dump, model, self._by_alias, add_tags)
+
+    def load(self, plain: Any, remove_tags: Convert) -> Any:
+        """Validate data from `dump` as a model. Raises ValueError."""
+        kind = self._kind
+        return _validate(kind.model_validate_json, kind.model_validate, remove_tags, plain)
 
 
 def converters(annotation: Any, add_tags: Convert, remove_tags: Convert) -> tuple[Convert, Convert]:
-    """Return functions like `dump` and `load` for an annotation. Raises TypeError."""
+    """Return functions like those of a `Model` for an annotation. Raises TypeError."""
     adapter = _adapter(annotation)
 
     def dump_value(value: Any) -> Any:
-        return _dump(functools.partial(adapter.dump_python, value, by_alias=False), add_tags)
+        return _dump(adapter.dump_python, value, False, add_tags)
 
     validators = adapter.validate_json, adapter.validate_python
     return dump_value, functools.partial(_validate, *validators, remove_tags)
 
 
-def _dump(serialise: Callable[..., Any], add_tags: Convert) -> Any:
+def _dump(serialise: Callable[..., Any], value: Any, by_alias: bool, add_tags: Convert) -> Any:
     try:
         # Pydantic's warnings add nothing: the sender decodes the value again, and compares it.
-        return serialise(mode="json", round_trip=True, warnings=False)
+        return serialise(value, mode="json", by_alias=by_alias, round_trip=True, warnings=False)
     except (ValueError, TypeError):
-        return add_tags(serialise(mode="python", round_trip=True, warnings=False))
+        data = serialise(value, mode="python", by_alias=by_alias, round_trip=True, warnings=False)
+        return add_tags(data)
 
 
 def to_json(value: Any) -> Any:
@@ -117,15 +131,9 @@ def to_json(value: Any) -> Any:
     return to_jsonable_python(value)
 
 
-@functools.lru_cache(maxsize=1_024)
 def _has_ambiguous_names(kind: type[BaseModel]) -> bool:
     fields = kind.model_fields
     return any(field.alias != name and field.alias in fields for name, field in fields.items())
-
-
-def load(kind: type[BaseModel], plain: Any, remove_tags: Convert) -> Any:
-    """Validate data from `dump` as a model. Raises ValueError."""
-    return _validate(kind.model_validate_json, kind.model_validate, remove_tags, plain)
 
 
 def checker(annotation: Any) -> Callable[[Any], None]:
@@ -139,8 +147,10 @@ def checker(annotation: Any) -> Callable[[Any], None]:
         adapter = _adapter(Annotated[(Any, *get_args(annotation)[1:])])
 
     def check(value: Any) -> None:
-        with _explained():
+        try:
             adapter.validate_python(value)
+        except ValueError as error:
+            raise _explained(error) from None
 
     return check
 
@@ -160,24 +170,24 @@ def _validate(
     from_json: Callable[..., Any], from_python: Callable[..., Any], remove_tags: Convert, plain: Any
 ) -> Any:
     """Validate as JSON, in which even a strict model accepts a string for a date or a UUID."""
-    encoded = msgspec.json.encode(plain, enc_hook=str)
-    with _explained():
-        if f'{{"{TAG}":'.encode() in encoded:
+    encoded = _encode_json(plain)
+    try:
+        if _TAGGED in encoded:
             # Only the tagged parts are objects again. The rest is JSON, which strict mode refuses.
             return from_python(remove_tags(plain), strict=False, by_name=True)
         return from_json(encoded, by_name=True)
+    except ValueError as error:
+        raise _explained(error) from None
 
 
-@contextmanager
-def _explained() -> Iterator[None]:
+def _explained(error: ValueError) -> ValueError:
     from pydantic import ValidationError
 
-    try:
-        yield
-    except ValidationError as error:
-        # Pydantic's own text quotes the input, which may be large or sensitive.
-        faults = [
-            ": ".join(filter(None, [".".join(map(str, fault["loc"])), fault["msg"]]))
-            for fault in error.errors()[:3]
-        ]
-        raise ValueError("; ".join(faults)) from None
+    if not isinstance(error, ValidationError):
+        return error
+    # Pydantic's own text quotes the input, which may be large or sensitive.
+    faults = [
+        ": ".join(filter(None, [".".join(map(str, fault["loc"])), fault["msg"]]))
+        for fault in error.errors()[:3]
+    ]
+    return ValueError("; ".join(faults))
