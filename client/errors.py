@@ -57,7 +57,8 @@ class TimeballError(Exception):
         reason: "inbox_full" for a `Conflict` that ends when the recipient reads; usually empty.
         outcome: "not_applied" if the request certainly had no effect, "unknown" if it may have.
         jobs: If the cluster has refused jobs of `enqueue_many` or `create_many`, one handle for
-            each call. The jobs exist, except those with the status "refused". Otherwise empty.
+            each call. The jobs exist, except those with the status "refused". For
+            `put_schedules`, each has a `name`, and a `problem` unless it was put. Otherwise empty.
     """
 
     status: ClassVar[int] = 500

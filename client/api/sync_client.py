@@ -256,6 +256,7 @@ class SyncClient:
 
     update_job = blocking(Client.update_job)
     put_job = blocking(Client.put_job)
+    put_schedules = blocking(Client.put_schedules)
     job_by_name = blocking(Client.job_by_name)
     pause_job = blocking(Client.pause_job)
     skip = blocking(Client.skip)

@@ -56,13 +56,15 @@ def encode_request(request: object) -> bytes:
         raise errors.InvalidRequest.at(field, detail) from error
 
 
-def encode_batches(items: Sequence[object]) -> Iterator[tuple[msgspec.Raw, int]]:
+def encode_batches(
+    items: Sequence[object], max_items: int = MAX_BATCH
+) -> Iterator[tuple[msgspec.Raw, int]]:
     """Encode items as arrays within both limits of a request. Yields each with its length.
 
     This is faster than `in_batches`, because it encodes many items in one call if they fit.
     """
-    for start in range(0, len(items), MAX_BATCH):
-        part = all_normalized(items[start : start + MAX_BATCH])
+    for start in range(0, len(items), max_items):
+        part = all_normalized(items[start : start + max_items])
         try:
             encoded = encode(part)
         except _ENCODING_ERRORS:

@@ -115,6 +115,7 @@ def notification_rule(queue):
 def sample(endpoint, ids):
     """Return a valid request that aims at the objects in `ids`."""
     queue, hold = ids["queue"], {"execution_id": ids["execution_id"], "token": ids["token"]}
+    bill = {"task": "bill", "queue": queue}
     bodies = {
         "createJob": {"queue": queue},
         "createJobs": {"jobs": [{"queue": "mine"}, {"queue": queue}]},
@@ -128,7 +129,12 @@ def sample(endpoint, ids):
         "checkWaits": {
             "waits": [{"execution_id": ids["dead"]}, {"execution_id": ids["execution_id"]}]
         },
-        "findTaskSchedules": {"of_task": {"task": "bill", "queue": queue}},
+        "putSchedules": {
+            "jobs": [
+                {"queue": queue, "schedule": HOURLY, "of_task": {**bill, "name": "ann"}},
+            ]
+        },
+        "findTaskSchedules": {"of_task": bill},
         "checkDeclarations": {"queues": {"queues": [{"queue": queue, "app": "a", "limits": {}}]}},
         "declareTasks": {"tasks": [{"name": "bill", "queue": queue, "fingerprint": "1"}]},
         "declareQueues": {"queues": [{"queue": queue, "app": "shop", "limits": {}}]},

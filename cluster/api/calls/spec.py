@@ -155,6 +155,8 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     audit: Literal["default", "always", "operators", "people", "never"] = "default"
     """Whose requests the audit log records. By default everyone's for a `write`, but only those of
     people if it is for workers. `operators` are people, and keys with the role operate or admin."""
+    audit_as: str = ""
+    """The action in its audit entries, if that is another endpoint's `id`."""
     prefers_leader: bool = False
     """For a read: followers forward it while there is a leader, which knows more."""
     long_poll: bool = False
@@ -184,7 +186,7 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         if self.audit == "never" or (self.audit == "default" and self.kind != "write"):
             return None
         return AuditRule(
-            self.id,
+            self.audit_as or self.id,
             operators_only=self.audit == "operators",
             # Workers send several requests for every job, and must not pay for an entry each.
             people_only=self.audit == "people" or self.permission is WORK,

@@ -172,6 +172,9 @@ CLIENT = {
     "skip": lambda w: given(w.schedule().job_id, START + DAY),
     "backfill_job": lambda w: given(w.schedule().job_id, start=START - DAY, until=START),
     "put_job": lambda w: given(w.name(), schedule=m.Every(DAY)),
+    "put_schedules": lambda w: given(
+        {w.name(): {"schedule": m.Every(DAY)}}, of_task=m.OfTask(subject.name)
+    ),
     "job_by_name": lambda w: given(w.named("put_job", schedule=m.Every(DAY))),
     "preview_schedule": lambda w: given(m.Every(DAY)),
     "check_schedules": lambda w: given([m.NamedJob("a", DAILY)]),

@@ -30,7 +30,7 @@ from timeball.cluster.http.messages import Request
 ROLES = ("submit", "work", "read", "operate", "backup", "admin")
 PUBLIC = {"getHealth", "getReadiness", "getInstance"}
 GRANTED = {
-    "submit": "(apply|declare)Schedules|(create|get|cancel|retry)Workflow|getWorkflowGraph|"
+    "submit": "(apply|declare|put)Schedules|(create|get|cancel|retry)Workflow|getWorkflowGraph|"
     "holdLimit|declareQueues|(send|release)OutboxRows|sendMessage|list(Checkpoints|Messages)|"
     "(create|put|update|delete|cancel|pause|resume|trigger|rerun|backfill|explain)Job|skipNext"
     "|(pause|resume|continue)Execution|unskip|cancelExecution|runExecutionNow"
@@ -302,7 +302,8 @@ async def test_every_endpoint_that_changes_something_is_audited(endpoint, caller
     if endpoint.id not in NEVER_A_REPEAT:
         await nodes.ask(key, *request, timeball_request_id="once")
     entries = (await nodes.admin("GET", f"/v1/audit?actor={caller}"))["entries"]
-    action = "takeBackup" if endpoint.id == "recordNodeAction" else endpoint.id
+    others = {"recordNodeAction": "takeBackup", "putSchedules": "putJob"}
+    action = others.get(endpoint.id, endpoint.id)
     expected = [action] if is_audited and endpoint.id not in UNCHANGED else []
     assert [entry["action"] for entry in entries] == expected, reply
 
