@@ -588,3 +588,17 @@ async def test_retried_occurrence_keeps_its_retry_policy_after_a_job_update(api,
     assert (shown["state"], shown["max_attempts"]) == ("retry", 3)
     (planned,) = await executions(api, job, "scheduled")
     assert planned["max_attempts"] == 9
+
+
+async def test_an_edit_of_single_arguments_never_undoes_another_change(api) -> None:
+    payload = {"task": "mail", "args": {"to": "ann", "cc": "bob", "copies": 1}}
+    job = await api.create({"type": "cron", "expression": "@daily"}, payload=payload)
+    target = f"/v1/jobs/{job}"
+    edit = {"args": {"copies": 2}, "remove": ["cc"]}
+    assert (await api.request("PATCH", target, edit | {"payload": 1})).status == 400
+    assert (await api.request("PATCH", target, edit)).status == 200
+    assert (await api.request("GET", target)).body["payload"]["args"] == {"to": "ann", "copies": 2}
+    edit = {"args": {"copies": 3}}
+    assert (await api.request("PATCH", target, edit, if_match='"1"')).status == 412
+    api.before = api.log.apply  # as if another request were ahead in the log
+    assert (await api.request("PATCH", target, edit)).status == 412
