@@ -27,6 +27,7 @@ PACKAGES = {
     "mkfs.xfs": ["xfsprogs"],
     "openssl": ["openssl"],
     "spin": ["spin", "gcc", "libc6-dev"],  # it writes its verifiers in C
+    "ssconvert": ["gnumeric"],
     "valgrind": ["valgrind"],
 }
 """By the command that they provide."""

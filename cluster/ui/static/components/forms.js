@@ -14,7 +14,7 @@ import { fromInput, toInput, zoneName } from "../lib/time.js";
 import { useState } from "../vendor/preact-hooks.js";
 import { doubt, InputError } from "./form-problems.js";
 
-/** @typedef {Record<string, unknown> & {hint?: string, api?: string}} Options And attributes. */
+/** @typedef {Record<string, unknown> & {hint?: string, api?: string, exact?: boolean}} Options And attributes. */
 
 /** @param {Event} event */
 function formOf(event) {
@@ -42,11 +42,12 @@ export function formValues(event) {
  */
 export function submittedValues(event) {
   const values = formValues(event);
-  for (const { value, defaultValue, dataset } of formOf(event).querySelectorAll("input")) {
-    if (dataset.exact && value !== defaultValue && value !== value.trim()) {
-      const text = `“${value}” begins or ends with a space, so it is not “${value.trim()}”.`;
-      doubt(values, `${dataset.label}: ${text}`);
-    }
+  const exact = /** @type {NodeListOf<HTMLInputElement>} */ (
+    formOf(event).querySelectorAll("[data-exact]")
+  );
+  for (const { value, defaultValue, dataset } of exact) {
+    if (value !== defaultValue && value !== value.trim())
+      doubt(values, `${dataset.label} begins or ends with a space or a line break, which counts.`);
   }
   return values;
 }
@@ -71,12 +72,13 @@ function refuseLines(event) {
  * @param {string} name
  * @param {Options} options
  */
-function labelled(tag, label, name, { hint, api, ...attributes }) {
+function labelled(tag, label, name, { hint, api, exact, ...attributes }) {
   const hintId = hint && `hint-${name}`;
   return html`<div class="field">
     <label>
       <span>${label}</span>
-      <${tag} name=${name} data-label=${label} data-api=${api} aria-describedby=${hintId || null}
+      <${tag} name=${name} data-label=${label} data-api=${api} data-exact=${exact}
+        aria-describedby=${hintId || null}
         autocomplete="off" autocapitalize="off" spellcheck=${false} ...${attributes} />
     </label>
     ${hint && html`<small id=${hintId}>${hint}</small>`}
@@ -87,10 +89,10 @@ function labelled(tag, label, name, { hint, api, ...attributes }) {
  * @param {string} label
  * @param {string} name
  * @param {string | number | null | undefined} value
- * @param {Options & {exact?: boolean}} [options] `exact` is for a key or a name that may be any text.
+ * @param {Options} [options] `exact` is for a key or a name that may be any text.
  */
-export function field(label, name, value, { exact, ...options } = {}) {
-  const own = { defaultValue: value ?? "", "data-exact": exact, onPaste: refuseLines };
+export function field(label, name, value, options = {}) {
+  const own = { defaultValue: value ?? "", onPaste: refuseLines };
   return labelled("input", label, name, { ...own, ...options });
 }
 

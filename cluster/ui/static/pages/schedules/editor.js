@@ -259,10 +259,8 @@ export function Editor({ schedule, jobId }) {
           ${choice("Runs missed in an outage", "catch_up", schedule.catch_up, CATCH_UP)}
         </div>
       </div>
-      <div class="pair">
-        ${durationField("Jitter", "jitter", schedule.jitter_ms || null, { api: "schedule.jitter_ms" })}
-        ${timeField(`End date (${zoneName()})`, "until", schedule.until, { api: "schedule.until" })}
-      </div>
+      ${durationField("Jitter", "jitter", schedule.jitter_ms || null, { api: "schedule.jitter_ms" })}
+      ${timeField(`End date (${zoneName()})`, "until", schedule.until, { api: "schedule.until" })}
       ${exclusionFields(schedule, zone)}
       ${checkbox("Pause when a run fails", "pause_on_failure", schedule.pause_on_failure)}
       <details class="field" open=${type === "union"}>

@@ -39,7 +39,7 @@ export function exclusionFields({ exclude = [] }, zone) {
   const own = exclude.filter((one) => one.time_zone === zone);
   const days = own.flatMap((one) => (one.type === "dates" ? one.dates : []));
   const windows = own.flatMap((one) => (one.type === "window" ? one.expression : []));
-  return html`<div class="pair" data-label="Exclusions" data-api="schedule.exclude">
+  return html`<div class="stack" data-label="Exclusions" data-api="schedule.exclude">
     ${textField("Excluded days", "excluded_days", days.join("\n"), {
       class: "mono",
       api: "schedule.exclude.dates",

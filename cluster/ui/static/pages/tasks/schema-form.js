@@ -89,6 +89,7 @@ function argumentField({ name, schema, type, required }, value, { sensitive, ifE
   if (type === "string" && typeof text === "string" && !text.includes("\r"))
     return textField(name, `text:${name}`, text, {
       ...options,
+      exact: true,
       class: sensitive ? "secret" : null,
     });
   const pattern = PATTERNS[type];
