@@ -29,10 +29,12 @@ from timeball.client.messages import (
     MAX_JOB_LIMITS,
     MAX_LIMIT_KEY,
     NAME_RULE,
+    PER_TENANT,
     QUEUE_NAME,
     DeclaredLimit,
     LimitUse,
     TaskLimit,
+    tenant_text,
 )
 from timeball.client.messages.validation import suggestion
 
@@ -68,18 +70,22 @@ class Limit:
     Args:
         name: The limit's name.
         sensitive: Send each key as its SHA-256 digest. All users of the limit must agree on this.
+        per_tenant: The key is the job's tenant. A job without one passes the limit.
 
     Attributes:
         name: The limit's name.
     """
 
-    def __init__(self, name: str, *, sensitive: bool = False) -> None:
+    def __init__(self, name: str, *, sensitive: bool = False, per_tenant: bool = False) -> None:
         if not isinstance(name, str) or not re.fullmatch(QUEUE_NAME, name):
             raise ValueError(f"the name of a limit must be {NAME_RULE}, got {name!r}")
+        if sensitive and per_tenant:
+            raise ValueError(f"limit {name!r} cannot be sensitive, because a tenant is no secret")
         self.name = name
         self.sensitive = sensitive
         self.declaration: DeclaredLimit | None = None
-        self._key: str | _FromCall | None = None
+        self.is_for_all_tasks = False
+        self._key: str | _FromCall | None = PER_TENANT if per_tenant else None
         self._cost: float | _FromCall = 1
 
     def __repr__(self) -> str:
@@ -105,6 +111,8 @@ class Limit:
         and its value. A tuple's parts are joined with "/". None is the key of jobs without one.
         Raises TypeError for any other type.
         """
+        if self._key == PER_TENANT:
+            value = tenant_text(value)
         return self._with(_key=self._key_text(value))
 
     def cost(self, amount: float | str | Callable[..., float], /) -> Limit:
@@ -173,6 +181,8 @@ class Limit:
             raise self._would_show("cost")
         if isinstance(key, _FromCall):
             key = self._key_text(self._value(key, arguments))
+            if key == PER_TENANT:  # a customer must not pass the limit by choosing this name
+                key += "#"
         if isinstance(cost, _FromCall):
             cost = self._checked_cost(self._value(cost, arguments))
         if masker is not None:
@@ -373,4 +383,4 @@ def name_and_key(limit: AnyLimit, key: object = UNSET) -> tuple[str, str | None]
     if key is not UNSET:
         named = named.key(key)
     # The cost is replaced, because it may need a task's arguments, and there are none here.
-    return named.name, None if named._key is None else named._with(_cost=1).use().key
+    return named.name, None if named._key in (None, PER_TENANT) else named._with(_cost=1).use().key

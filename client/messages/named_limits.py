@@ -10,6 +10,7 @@ from timeball.client.messages.queues import Concurrency, RateLimit
 MAX_JOB_LIMITS = 8
 MAX_LIMIT_KEY = 255
 MAX_COST = 10**9
+PER_TENANT = "timeball:tenant"
 
 LimitKey = Annotated[str, Meta(max_length=MAX_LIMIT_KEY)]
 
@@ -22,7 +23,8 @@ class LimitUse(Request, frozen=True, omit_defaults=True):
     current `burst`, or without one its `executions`, is rejected.
 
     A lease takes a place and the cost from all of a job's limits, or from none. A limit that does
-    not exist is accepted, and the job waits for it.
+    not exist is accepted, and the job waits for it. The key "timeball:tenant" stands for the job's
+    tenant, and a job without one passes that limit.
     """
 
     name: QueueName

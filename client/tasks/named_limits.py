@@ -21,6 +21,7 @@ class LimitMethods:
     name: str
     _limits: dict[str, tuple[Limit, object]]
     """Each with the import of the module that declared it."""
+    _tasks: dict[str, Any]
 
     def limit(
         self,
@@ -29,6 +30,8 @@ class LimitMethods:
         max_concurrency: int | None = None,
         rate_limit: RateLimit | None = None,
         sensitive: bool = False,
+        per_tenant: bool = False,
+        all_tasks: bool = False,
     ) -> Limit:
         """Declare a limit that any tasks and queues can share: ``@app.task(limits=[limit])``.
 
@@ -40,24 +43,38 @@ class LimitMethods:
             max_concurrency: The most jobs that run at once, across all workers.
             rate_limit: The most cost that starts in any period. A job costs 1 by default.
             sensitive: Send each key as its SHA-256 digest, because the keys are secrets.
+            per_tenant: The key is the job's tenant. A job without one passes the limit.
+            all_tasks: Add it to the limits of each task of the app, unless that has `limits=None`.
 
         Raises:
             ValueError: A value is invalid, or the app already declares this name differently.
+                With `all_tasks`, the app has tasks already.
         """
-        limit = Limit(name, sensitive=sensitive)
+        limit = Limit(name, sensitive=sensitive, per_tenant=per_tenant)
         if max_concurrency is None and rate_limit is None:
             raise ValueError(f"limit {name!r} needs max_concurrency, rate_limit or both")
         given = normalized(DeclaredLimit(name, self.name, max_concurrency, rate_limit, sensitive))
         limit.declaration = validated(given, f"limit {name!r}")
+        limit.is_for_all_tasks = all_tasks
         # A reload may bring other values. Two calls in the same code would contradict each other.
         origin = sys._getframe(1).f_globals.get("__spec__")
         old, old_origin = self._limits.get(name, (limit, None))
         if vars(old) != vars(limit) and not is_reload(origin, old_origin):
             raise ValueError(f"app {self.name!r} declares limit {name!r} twice: use one call")
+        if all_tasks and self._tasks and old is limit:
+            raise ValueError(f"limit {name!r} is for all tasks, so declare it before the first")
         self._limits[name] = limit, origin
         # An enqueue may precede the first worker, and must not warn that the limit is undeclared.
         expect_limit(name)
         return limit
+
+
+def with_limits_of_all(limits: object, others: Iterable[Any]) -> tuple[Limit | LimitUse, ...]:
+    """Add those of `others` that are for all tasks, unless `limits` has a use of its own."""
+    own = as_limits(limits)
+    names = {limit.name for limit in own}
+    shared = [one for one in others if isinstance(one, Limit) and one.is_for_all_tasks]
+    return as_limits([*own, *(one for one in shared if one.name not in names)])
 
 
 def is_reload(spec: object, earlier: object) -> bool:

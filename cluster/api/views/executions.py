@@ -45,6 +45,7 @@ from timeball.cluster.state.model.records import (
     Origin,
     Outcome,
     definition_of,
+    limits_of,
     options_of,
     origin_of,
     payload_of,
@@ -265,7 +266,7 @@ def with_schedule(
 
 def _batch_group(execution: Execution, groups: dict[object, int]) -> int:
     """Number the sets of limit keys in one response, so that a worker batches only equal ones."""
-    keys = tuple([(use.limit, use.key) for use in options_of(execution).limits])
+    keys = tuple([(use.limit, use.key) for use in limits_of(execution)])
     return groups.setdefault(keys, len(groups))
 
 

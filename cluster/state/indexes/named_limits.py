@@ -38,6 +38,7 @@ from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.feature_levels import BOUNDED_LIMITS
 from timeball.cluster.state.schema.named_limits import (
     MAX_COST,
+    PER_TENANT,
     Allowance,
     KeyRecord,
     LeaseShare,
@@ -168,6 +169,8 @@ class NamedLimits:
         return (self._rule(limit, key) or _NO_RULE).max_cost or MAX_COST
 
     def _rule(self, limit: str, key: str) -> _Rule | None:
+        if key == PER_TENANT:  # an acquisition of a job without a tenant
+            return _NO_RULE
         rule = self._rules.get(limit)
         override = self.override(limit, key) if self.overrides else None
         if rule is None or override is None:

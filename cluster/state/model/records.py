@@ -40,7 +40,7 @@ from timeball.cluster.state.schema.durable import (
     TableRecord,  # noqa: F401 — named by a layout
 )
 from timeball.cluster.state.schema.layouts import layout, slots
-from timeball.cluster.state.schema.named_limits import Uses
+from timeball.cluster.state.schema.named_limits import PER_TENANT, Uses, for_tenant
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 
 
@@ -1151,7 +1151,13 @@ def limits_of(execution: Execution) -> Uses:
     """Return the uses of named limits that each lease of an execution needs."""
     job = execution.job
     options = job.options if job.recurrence is None else options_of(execution)
-    return () if options is NO_OPTIONS else options.limits
+    if options is NO_OPTIONS:
+        return ()
+    uses = options.limits
+    for use in uses:
+        if use.key == PER_TENANT:
+            return for_tenant(uses, job.tenant)
+    return uses
 
 
 def has_failed(execution: Execution) -> bool:

@@ -15,6 +15,8 @@ MAX_USES: Final = 8
 MAX_COST: Final = 10**9
 """A cost, and the rate and burst of a named limit."""
 MAX_HOLD_MS: Final = 31 * 86_400_000
+PER_TENANT: Final = "timeball:tenant"
+"""The key that stands for a job's tenant. The jobs of all tenants can then share their options."""
 
 LimitKey: TypeAlias = tuple[str, str]
 """The name of a limit, and one of its keys."""
@@ -32,6 +34,15 @@ class LimitUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 Uses: TypeAlias = tuple[LimitUse, ...]
+
+
+def for_tenant(uses: Uses, tenant: str) -> Uses:
+    """Put a tenant in place of `PER_TENANT`. Without one, leave those uses out."""
+    return tuple(
+        LimitUse(use.limit, tenant, use.cost) if use.key == PER_TENANT else use
+        for use in uses
+        if tenant or use.key != PER_TENANT
+    )
 
 
 class Allowance(msgspec.Struct, frozen=True, array_like=True, gc=False):

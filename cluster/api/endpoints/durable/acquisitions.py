@@ -22,6 +22,7 @@ from timeball.cluster.state.schema.durable import (
     CheckpointWrite,
     WriteStatus,
 )
+from timeball.cluster.state.schema.named_limits import for_tenant
 from timeball.cluster.state.schema.results import Written
 
 _POLL_MS: Final = 200
@@ -44,6 +45,8 @@ def parse_acquire(
     renews = item.name.startswith(OWN_PREFIX)
     # Work that was accepted waits if its limit is lowered, as a job does.
     uses = parse_uses(call, limits, "limits", must_fit=not (known or renews or item.settle))
+    if execution is not None and execution.job.tenant:
+        uses = for_tenant(uses, execution.job.tenant)
     write = CheckpointWrite(
         *identity,
         item.token,
