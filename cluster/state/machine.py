@@ -504,6 +504,11 @@ class StateMachine(StateReader):
         holder = jobs.holder_of_key(self._store, new) if new.idempotency_key else None
         return holder is not None and holder.fingerprint != short_fingerprint(new.fingerprint)
 
+    def debounced_app(self, queue: str, options: Options) -> str:
+        """Return the app of the job into which a submit with these options would be merged."""
+        waiting = self._store.debounced.find_open(queue, options)
+        return "" if waiting is None else waiting.job.options.app
+
     def has_debounced(self, queue: str, options: Options) -> bool:
         """Return whether an unfinished job has the debounce key of these options."""
         return self._store.debounced.has_line(queue, options)

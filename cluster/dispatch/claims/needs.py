@@ -21,10 +21,10 @@ from typing import Final
 from timeball.cluster.dispatch.claims.lanes import Needs
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.durable import VERSION_TAG
+from timeball.cluster.state.schema.worker_profiles import APP_TAG as APP_TAG
 from timeball.cluster.state.schema.worker_profiles import LEFTOVER
 
 UNLIKE_TAG: Final = "unlike:"
-APP_TAG: Final = "of-app:"
 
 
 def needs_of(execution: Execution, version: str) -> Needs:

@@ -35,6 +35,7 @@ from timeball.cluster.state.indexes.idempotency_keys import (
     UNTIL_ENDED,
     IdempotencyKey,
     KeyName,
+    KeyOfApp,
     MergedKey,
     key_name,
     short_fingerprint,
@@ -212,7 +213,8 @@ def create(
     if key:
         known = holder_of_key(store, new)
         if known is not None:
-            return _result_of_repeat(store, new, known)
+            options = new.options if settings is None else settings.options
+            return _result_of_repeat(store, new, options, known)
     if settings is None:
         settings = _Settings(store, new.retry, new.options)
     if not _is_valid(store, fields, settings):
@@ -299,7 +301,7 @@ def _merge(store: Store, waiting: Execution, new: NewJob, policy: RetryPolicy) -
             nominal_ms=waiting.nominal_ms,
             window_ms=_window_ms(store, new.key_rule or DEFAULT_KEY_RULE),
         )
-        store.keys.add(MergedKey(record, waiting.job.id))
+        store.keys.add(MergedKey(record, waiting.job.id, _app_of_key(store, waiting.job)))
 
 
 def is_valid_one_shot(store: Store, new: NewJob) -> bool:
@@ -341,6 +343,19 @@ def status_of_repeat(new: NewJob, fingerprint: int) -> CreateStatus:
     return CreateStatus.DUPLICATE
 
 
+def is_of_other_app(store: Store, key: IdempotencyKey, queue: str, options: Options | None) -> bool:
+    """Return whether a key is another app's. The fingerprint lacks the app, for its renaming."""
+    if options is None or store.level < feature_levels.KEYS_OF_APPS:
+        return False
+    holder = store.jobs.get(key.covering_job())
+    app = key.app() if holder is None else holder.options.app
+    return store.worker_profiles.are_apart(queue, app, options.app)
+
+
+def _app_of_key(store: Store, job: Job) -> str:
+    return job.options.app if store.level >= feature_levels.KEYS_OF_APPS else ""
+
+
 def can_hold_keys(store: Store, count: int) -> bool:
     """Return whether this many more keys may be held until their jobs end."""
     return store.keys.held + count <= store.settings.idempotency_keys_held
@@ -350,9 +365,13 @@ def _nominal_ms(store: Store, first_ms: int, delay_ms: int) -> int:
     return first_ms or min(store.log_time_ms + delay_ms, bounds.MAX_TIME_MS)
 
 
-def _result_of_repeat(store: Store, new: NewJob, known: IdempotencyKey) -> Created:
+def _result_of_repeat(
+    store: Store, new: NewJob, options: Options | None, known: IdempotencyKey
+) -> Created:
     """Return the result of a create whose idempotency key is already held."""
     status = status_of_repeat(new, known.fingerprint)
+    if is_of_other_app(store, known, new.queue, options):
+        status = CreateStatus.KEY_REUSED
     if status is CreateStatus.KEY_REUSED:
         return Created(status, 0, 0, holder=known.covering_job())
     if status is CreateStatus.REJECTED:
@@ -382,7 +401,8 @@ def _record_key(store: Store, job: Job, fingerprint: bytes, rule: KeyRule, nomin
         store.keys.keep(record)  # beyond the job's end, so that a replay can acquire it again
         store.keys.acquire(record)
     else:
-        store.keys.add(record)
+        app = _app_of_key(store, job)
+        store.keys.add(KeyOfApp(record, app) if app else record)
     if job.state is not JobState.ACTIVE:  # it expires before it is due, and so has ended already
         store.keys.release(job.id)
 

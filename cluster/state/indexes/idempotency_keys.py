@@ -14,6 +14,7 @@ because replaying a dead letter must hold it again.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import chain
@@ -27,6 +28,7 @@ from timeball.cluster.state.model.sizes import string_bytes
 
 _SHARDS: Final = 64
 _KEY_BYTES: Final = 130
+_APP_BYTES: Final = 16
 _FINGERPRINT: Final = (1 << 60) - 1
 
 
@@ -67,6 +69,10 @@ class IdempotencyKey:
         """Return the job that a repeat of the submit gets."""
         return self.job
 
+    def app(self) -> str:
+        """Return the app of its job, if it has recorded one."""
+        return ""
+
     def end_window(self) -> None:
         """Free the name. The record leaves like any other that has expired."""
         self.since_ms = 0  # so long ago that no repair of log time revives it
@@ -77,7 +83,24 @@ class IdempotencyKey:
 
 
 @mypyc_attr(acyclic=True)
-class MergedKey(IdempotencyKey):
+class KeyOfApp(IdempotencyKey):
+    """A key that records its job's app, because its window may outlast the job."""
+
+    __slots__ = ("_app",)
+
+    def __init__(self, key: IdempotencyKey, app: str) -> None:
+        super().__init__(
+            key.name, key.since_ms, key.fingerprint, key.job, key.nominal_ms, key.window_ms
+        )
+        self._app = sys.intern(app)
+
+    def app(self) -> str:
+        """Return the app of its job."""
+        return self._app
+
+
+@mypyc_attr(acyclic=True)
+class MergedKey(KeyOfApp):
     """The key of a submit that was merged into a debounced job.
 
     Its `job` is an unused id, which only gives the key its place in the order of creation.
@@ -85,10 +108,8 @@ class MergedKey(IdempotencyKey):
 
     __slots__ = ("_merged_into",)
 
-    def __init__(self, key: IdempotencyKey, merged_into: int) -> None:
-        super().__init__(
-            key.name, key.since_ms, key.fingerprint, key.job, key.nominal_ms, key.window_ms
-        )
+    def __init__(self, key: IdempotencyKey, merged_into: int, app: str) -> None:
+        super().__init__(key, app)
         self._merged_into = merged_into
 
     def covering_job(self) -> int:
@@ -192,7 +213,7 @@ class IdempotencyKeys:
             self._orders = dict(sorted([*self._orders.items(), (number, order)]))
         order.append(record)
         self.windowed += 1
-        self.size += key_bytes(record.name)
+        self.size += key_bytes(record.name) + (_APP_BYTES if record.app() else 0)
 
     def has_expired(self, now_ms: int) -> bool:
         """Return whether `trim` would remove a key whose window has ended."""
@@ -265,7 +286,7 @@ class IdempotencyKeys:
     def _forget(self, order: Fifo[IdempotencyKey]) -> None:
         record = order.take()
         self.windowed -= 1
-        self.size -= key_bytes(record.name)
+        self.size -= key_bytes(record.name) + (_APP_BYTES if record.app() else 0)
         self._unname(record)
 
     def _unname(self, record: IdempotencyKey) -> None:

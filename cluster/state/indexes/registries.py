@@ -18,6 +18,7 @@ from timeball.cluster.state.schema.declarations import (
 )
 from timeball.cluster.state.schema.outbox import RELEASED_KEPT, RowReceipt
 from timeball.cluster.state.schema.worker_profiles import (
+    APP_TAG,
     MAX_PROFILE_BYTES,
     ProfileKey,
     WorkerProfile,
@@ -101,6 +102,19 @@ class WorkerProfiles:
 
     def __iter__(self) -> Iterator[WorkerProfile]:
         return iter(list(self._by_key.values()))
+
+    def are_apart(self, queue: str, app: str, other: str) -> bool:
+        """Return whether two apps' tasks of one name are different tasks.
+
+        They are the same if a worker takes the jobs of both, as that of a renamed app does.
+        """
+        if not app or not other or app == other:
+            return False
+        for profile in self._by_key.values():
+            takes = [x in profile.apps or APP_TAG + x in profile.tags for x in (app, other)]
+            if profile.queue == queue and all(takes):
+                return False
+        return True
 
     def put(self, profile: WorkerProfile) -> None:
         """Replace the profile that has the same key. Without room, only remove that."""

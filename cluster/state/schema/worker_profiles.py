@@ -7,6 +7,8 @@ import msgspec
 MAX_PROFILES_PER_QUEUE: Final = 16
 MAX_PROFILE_BYTES: Final = 8 * 1024 * 1024
 """Of all profiles together."""
+APP_TAG: Final = "of-app:"
+"""With the name of an app after it, the tag of a worker that takes that app's jobs too."""
 LEFTOVER: Final = " (draining)"
 """Follows the task name of an unpinned job that only a draining version can take."""
 

@@ -19,6 +19,7 @@ from timeball.cluster.state.indexes.dedup import (
 )
 from timeball.cluster.state.indexes.idempotency_keys import (
     IdempotencyKey,
+    KeyOfApp,
     MergedKey,
     key_name,
     window_class,
@@ -302,7 +303,7 @@ class SnapshotLoader(JobLoader):
             refuse("an idempotency key is out of order")
         self._past(record.since_ms)
         self._last_key = place
-        name, since_ms, fingerprint, job_id, nominal_ms, window_ms, merged_into = (
+        name, since_ms, fingerprint, job_id, nominal_ms, window_ms, merged_into, app = (
             msgspec.structs.astuple(record)
         )
         job = self._store.jobs.get(job_id)
@@ -312,7 +313,11 @@ class SnapshotLoader(JobLoader):
             of_job = key_name(job.idempotency_key, job.queue, within_queue=within_queue)
             name = of_job if name == of_job else name
         key = IdempotencyKey(name, since_ms, fingerprint, job_id, nominal_ms, window_ms)
-        self._store.keys.add(MergedKey(key, merged_into) if merged_into else key)
+        if merged_into:
+            key = MergedKey(key, merged_into, app)
+        elif app:
+            key = KeyOfApp(key, app)
+        self._store.keys.add(key)
 
     def _past(self, since_ms: int) -> None:
         # Log time never falls below the time of a record: a time repair sets those back too.

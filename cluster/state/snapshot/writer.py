@@ -98,7 +98,10 @@ def _held_key(record: IdempotencyKey | None) -> tuple[bool, int, int] | None:
 def _key_fields(former: _FormerKeys, key: IdempotencyKey) -> tuple[Any, ...]:
     name, since_ms = former.get(key.job) or (key.name, key.since_ms)
     fields = name, since_ms, key.fingerprint, key.job, key.nominal_ms, key.window_ms
-    return (*fields, key.covering_job()) if isinstance(key, MergedKey) else fields
+    merged_into = key.covering_job() if isinstance(key, MergedKey) else 0
+    if key.app():
+        return (*fields, merged_into, key.app())
+    return (*fields, merged_into) if merged_into else fields
 
 
 def _place(stopped_ms: dict[int, int], ended: Execution | EndedJob) -> tuple[int, int, int]:

@@ -10,7 +10,8 @@ from timeball.client.testing import VirtualCluster
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.create_result import CreateStatus
-from timeball.cluster.state.schema.feature_levels import UNUSED_KEYS
+from timeball.cluster.state.schema.definitions import Options
+from timeball.cluster.state.schema.feature_levels import KEYS_OF_APPS, UNUSED_KEYS
 
 HOUR = timedelta(hours=1)
 app = App("shop")
@@ -114,3 +115,17 @@ def test_snapshot_that_began_before_the_cancellation_has_the_key():
     twin = StateMachine()
     twin.load(dump)
     assert twin.digest() == digest
+
+
+@pytest.mark.parametrize("level", [KEYS_OF_APPS - 1, KEYS_OF_APPS])
+def test_key_keeps_the_app_of_its_job_through_a_snapshot(level):
+    driver = Driver(level)
+    statuses = []
+    for app in ("shop", "shop", "", "blog"):
+        options = Options(task="send", app=app)
+        job = op.NewJob("q", b"\xc0", idempotency_key="key", fingerprint=b"f", options=options)
+        statuses.append(driver.apply(op.CreateJobs("", [job])).jobs[0].status.name)
+        driver.reload()
+    of_blog = "KEY_REUSED" if level == KEYS_OF_APPS else "DUPLICATE"
+    assert statuses == ["CREATED", "DUPLICATE", "DUPLICATE", of_blog]
+    assert [key.app() for key in driver.machine.keys] == ["shop" if level == KEYS_OF_APPS else ""]

@@ -10,6 +10,7 @@ from support.auth_nodes import AuthNodes
 from support.raft_harness import virtual
 from timeball.client import (
     App,
+    Conflict,
     Debounce,
     Every,
     KeyReused,
@@ -118,6 +119,59 @@ async def test_job_waits_for_an_app_that_has_never_had_a_worker(cluster, options
         async with worker(cluster, blog):
             assert await results(jobs) == {"blog"}
         assert await results([await shop.aenqueue()]) == {"shop"}
+
+
+async def test_debounced_calls_of_two_apps_stay_apart_before_any_worker(cluster):
+    debounce = Debounce(delay=SECOND, key="all")
+    blog, shop = (sender(app, debounce=debounce) for app in ("blog", "shop"))
+    jobs = [await each.aenqueue() for each in (blog, shop, blog, shop)]
+    assert [job.merged for job in jobs] == [False, False, True, True]
+    async with worker(cluster, shop):
+        assert await results(jobs[1::2]) == {"shop"}
+    async with worker(cluster, blog):
+        assert await results(jobs[::2]) == {"blog"}
+
+
+async def use_names(send):
+    await send.aput_schedule("user-7", Every(10 * MINUTE))
+    keyed = await send.with_options(idempotency_key="welcome-7").aenqueue()
+    return keyed.id, (await send.asend_or_start("chat-7", "topic", args=(600,))).id
+
+
+async def test_app_gets_neither_the_schedule_nor_the_keys_of_another(cluster):
+    blog, shop = sender("blog"), sender("shop")
+    own = await use_names(shop)
+    await run_briefly(cluster, blog)
+    with pytest.raises(Conflict, match="is taken"):
+        await blog.aput_schedule("user-7", Every(MINUTE))
+    with pytest.raises(Conflict, match="is taken"):
+        await blog.adelete_schedule("user-7")
+    assert await blog.alist_schedules() == []
+    with pytest.raises(KeyReused):
+        await blog.with_options(idempotency_key="welcome-7").aenqueue()
+    with pytest.raises(KeyReused):
+        await blog.asend_or_start("chat-7", "topic")
+    assert await use_names(shop) == own
+
+
+async def test_key_is_its_apps_also_after_the_job_has_left_memory(cluster):
+    blog, shop = (sender(app).with_options(idempotency_key="7") for app in ("blog", "shop"))
+    job = await shop.aenqueue()
+    await run_briefly(cluster, shop)
+    await cluster.client().erase_jobs(job.id)
+    with pytest.raises(KeyReused):
+        await blog.aenqueue()
+    assert (await shop.aenqueue()).status == "duplicate"
+
+
+async def test_renamed_app_keeps_its_schedules_and_keys(cluster):
+    old, new = sender("store"), sender("shop")
+    await run_briefly(cluster, old)
+    ids = await use_names(old)
+    await run_briefly(cluster, new, tags=["of-app:store"])
+    for code in (new, old, new):  # both run during the deploy
+        assert await use_names(code) == ids
+        assert [each.name for each in await code.alist_schedules()] == ["user-7"]
 
 
 async def test_own_jobs_pass_a_backlog_of_another_app(cluster):
