@@ -112,6 +112,7 @@ TIERS = {
         *_in("properties", "state_model timetable_model workflow_model"),
         "properties/test_schedule_life_model.py::test_seeded_",
         "properties/test_deploy_model.py::test_seeded_",
+        "properties/test_past_times_model.py::test_seeded_",
         *_in("unit/cluster/dispatch", "dispatch_nights"),
         "unit/cluster/bulk/test_reactions_on_nodes.py::test_bulk_cancel_of_100_000",
         # Large cases of what cheaper tests also cover.

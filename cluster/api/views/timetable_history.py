@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from timeball.client import messages
 from timeball.cluster.api.views.durable import Caller, waits_of
 from timeball.cluster.api.views.schedules import begins_with_planned, times_to_skip, upcoming
+from timeball.cluster.schedule.coming_runs import later_runs
 from timeball.cluster.schedule.explain import Fire, explain_fires, explain_from
 from timeball.cluster.state.model.records import (
     UNCOUNTED,
@@ -63,9 +64,9 @@ def history_views(
         ((one.nominal_ms, one) for one in chain(executions, archived) if one.nominal_ms < end_ms),
     )
     return [
-        _outcome_view(one)
+        outcome_view(one)
         if isinstance(one, OccurrenceOutcome)
-        else _execution_outcome_view(caller, one, now_ms)
+        else execution_outcome_view(caller, one, now_ms)
         for _, one in heapq.nlargest(limit, past, key=itemgetter(0))
     ]
 
@@ -133,7 +134,8 @@ def _was_replayed(execution: Execution) -> bool:
     return counted > execution.attempts_used
 
 
-def _outcome_view(fate: OccurrenceOutcome) -> messages.FateView:
+def outcome_view(fate: OccurrenceOutcome) -> messages.FateView:
+    """Render an entry of the history."""
     return messages.FateView(
         first_at=render_timestamp(fate.first_ms),
         last_at=render_timestamp(fate.last_ms),
@@ -145,7 +147,8 @@ def _outcome_view(fate: OccurrenceOutcome) -> messages.FateView:
     )
 
 
-def _execution_outcome_view(caller: Caller, execution: Execution, now_ms: int) -> messages.FateView:
+def execution_outcome_view(caller: Caller, execution: Execution, now_ms: int) -> messages.FateView:
+    """Render the outcome of a time that has an execution."""
     nominal_at = render_timestamp(execution.nominal_ms)
     identity = encode_execution_id(str(execution.job.id), execution.nominal_ms)
     state = execution_state(execution)
@@ -176,10 +179,10 @@ def _execution_outcome_view(caller: Caller, execution: Execution, now_ms: int) -
 def upcoming_fires(job: Job, recurrence: Recurrence, now_ms: int, count: int) -> list[Fire]:
     """Return a job's next `count` times and the excluded times between them.
 
-    The list is empty while the job is paused or parked. Raises `TimetableError`.
+    The list is empty while the job is parked, or paused without an end. Raises `TimetableError`.
     """
     if not recurrence.moves:
-        return []
+        return [] if recurrence.ended else _fires_after_pause(recurrence, now_ms, count)
     after_ms, count = upcoming(job, recurrence, now_ms, count)
     if not count:
         return []
@@ -198,6 +201,15 @@ def upcoming_fires(job: Job, recurrence: Recurrence, now_ms: int, count: int) ->
     if not begins_with_planned(recurrence, after_ms):
         return explain_fires(timetable, after_ms, count, offset_ms)
     return explain_from(timetable, planned_ms, count, offset_ms) if planned_ms > after_ms else []
+
+
+def _fires_after_pause(recurrence: Recurrence, now_ms: int, count: int) -> list[Fire]:
+    later = later_runs(recurrence, now_ms)
+    if later is None or not count:
+        return []
+    # With `after_end`, each later time depends on when the run before it ends.
+    count = 1 if recurrence.after_end else min(count, later.limit or count)
+    return explain_fires(later.timetable, later.after_ms, count, recurrence.offset_ms)
 
 
 def fire_view(fire: Fire) -> messages.FireView:

@@ -1,0 +1,167 @@
+"""Says what became of one past time of a recurring job: why it did not run, or that it did.
+
+The answer comes from facts: an execution, an entry of the job's history, and the timetable that the
+job had then (see `state.model.schedule_history`). Where those are gone, it says so.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from timeball.client import messages
+from timeball.cluster.api.views.durable import Caller
+from timeball.cluster.api.views.schedules import describe_timetable
+from timeball.cluster.api.views.timetable_history import (
+    execution_outcome_view,
+    fire_view,
+    outcome_view,
+)
+from timeball.cluster.schedule.errors import TimetableError
+from timeball.cluster.schedule.explain import explain_fires
+from timeball.cluster.schedule.timetable import walk
+from timeball.cluster.state.model.records import Execution, Job, Origin, OutcomeKind, origin_of
+from timeball.cluster.state.model.schedule_history import known_since
+from timeball.cluster.state.schema.definitions import FormerTimetable, Timetable
+from timeball.cluster.state.schema.operations import OccurrenceOutcome
+from timeball.cluster.wire.timestamps import render_timestamp
+
+SPAN_MS = 60_000
+"""People ask about a minute, and the times of an interval may have seconds."""
+
+_FORGOTTEN = "The cluster no longer knows what became of that time."
+
+
+def explain_time(
+    caller: Caller, job: Job, executions: Sequence[Execution], from_ms: int, now_ms: int
+) -> messages.TimeExplained:
+    """Explain a job's first time in the minute from `from_ms`, given its executions of then."""
+    if from_ms > now_ms:
+        return messages.TimeExplained("future", "That time has not come yet.")
+    try:
+        return _Past(caller, job, executions, now_ms).explain(from_ms)
+    except TimetableError as error:
+        return messages.TimeExplained("unknown", f"Its times cannot be computed: {error}.")
+
+
+class _Past:
+    """The facts about a job's past."""
+
+    def __init__(
+        self, caller: Caller, job: Job, executions: Sequence[Execution], now_ms: int
+    ) -> None:
+        assert job.recurrence is not None
+        self._caller = caller
+        self._job = job
+        self._recurrence = job.recurrence
+        self._now_ms = now_ms
+        self._known_ms = known_since(job, now_ms)
+        self._runs = {x.nominal_ms: x for x in executions if origin_of(x) is not Origin.TRIGGER}
+
+    def explain(self, from_ms: int) -> messages.TimeExplained:
+        end_ms = from_ms + SPAN_MS
+        recurrence = self._recurrence
+        times = set(self._runs)
+        for entry in recurrence.history:
+            times.update((entry.first_ms, entry.last_ms))
+        for timetable in (recurrence.timetable, *(one.timetable for one in recurrence.former)):
+            times.update(_first_time(timetable, from_ms, end_ms - 1))
+        for at_ms in sorted(one for one in times if from_ms <= one < end_ms):
+            if (found := self._explain_own_time(at_ms)) is not None:
+                return found
+        return self._explain_other_time(from_ms)
+
+    def _explain_own_time(self, at_ms: int) -> messages.TimeExplained | None:
+        """Return None if the schedule did not have this time."""
+        nominal_at = render_timestamp(at_ms)
+        if (run := self._runs.get(at_ms)) is not None:
+            outcome = execution_outcome_view(self._caller, run, self._now_ms)
+            return messages.TimeExplained("outcome", "", nominal_at, outcome)
+        timetable = self._timetable_at(at_ms)
+        is_named = timetable is not None and self._names(timetable, at_ms)
+        entry = self._entry_with(at_ms)
+        # After an edit, the planner also accounts for earlier times of the new timetable, if it was
+        # behind. Unless one has run, it is not a time that the schedule had.
+        is_added = timetable is not None and not is_named and self._overtaken(at_ms) is not None
+        if entry is not None and (entry.kind == OutcomeKind.FIRED or not is_added):
+            return messages.TimeExplained("outcome", "", nominal_at, outcome_view(entry))
+        return messages.TimeExplained(*self._why_no_record(at_ms), nominal_at) if is_named else None
+
+    def _timetable_at(self, at_ms: int) -> Timetable | None:
+        """Return the timetable that the job had at a time, if that is known."""
+        if at_ms <= self._known_ms and self._job.version > 1:
+            return None
+        later = (one.timetable for one in self._recurrence.former if at_ms <= one.edited_ms)
+        return next(later, self._recurrence.timetable)
+
+    def _names(self, timetable: Timetable, at_ms: int) -> bool:
+        return at_ms >= self._job.created_ms and bool(_first_time(timetable, at_ms, at_ms))
+
+    def _overtaken(self, at_ms: int) -> FormerTimetable | None:
+        """Return the timetable of a time, if an edit has replaced it before it got there."""
+        former = self._recurrence.former
+        return next((one for one in former if one.planned_ms < at_ms <= one.edited_ms), None)
+
+    def _entry_with(self, at_ms: int) -> OccurrenceOutcome | None:
+        """Return the latest entry that certainly has a time. A replayed run has several."""
+        recurrence = self._recurrence
+        planners = (one.timetable for one in recurrence.former if at_ms <= one.planned_ms)
+        planner = next(planners, recurrence.timetable)
+        was_planned = at_ms > self._known_ms and self._names(planner, at_ms)
+        for entry in reversed(recurrence.history):
+            is_within = entry.first_ms < at_ms < entry.last_ms
+            if at_ms in (entry.first_ms, entry.last_ms) or (is_within and was_planned):
+                return entry
+        return None
+
+    def _why_no_record(self, at_ms: int) -> tuple[messages.TimeCause, str]:
+        """Explain a time that the schedule had, and that has no execution and no entry."""
+        recurrence = self._recurrence
+        if at_ms > self._now_ms:
+            return "future", "That time has not come yet."
+        if (former := self._overtaken(at_ms)) is not None:
+            if former.was_paused:
+                return "paused", "The schedule was paused, and was edited before it went on."
+            return "unplanned", "The schedule was edited before the cluster got to that time."
+        if at_ms <= recurrence.planned_ms:
+            return "unknown", _FORGOTTEN
+        if recurrence.paused_ms and at_ms > recurrence.paused_ms - recurrence.offset_ms:
+            reason = f" Reason: {recurrence.pause_reason}" if recurrence.pause_reason else ""
+            return "paused", f"The schedule was paused.{reason}"
+        if recurrence.ended:
+            return "unplanned", "The schedule ended before it got to that time."
+        if cause := recurrence.stopped or recurrence.parked:
+            return "unplanned", f"The schedule has stopped: {cause}."
+        return "unplanned", "The cluster has yet to get to that time."
+
+    def _explain_other_time(self, from_ms: int) -> messages.TimeExplained:
+        """Explain a minute in which the schedule had no time, as far as is known."""
+        end_ms = from_ms + SPAN_MS
+        if end_ms <= self._job.created_ms:
+            detail = f"The schedule did not exist until {render_timestamp(self._job.created_ms)}."
+            return messages.TimeExplained("unscheduled", detail)
+        from_ms = max(from_ms, self._job.created_ms)
+        timetable = self._timetable_at(from_ms)
+        if timetable is None:
+            return messages.TimeExplained("unknown", _FORGOTTEN)
+        was = f"The schedule was then: {describe_timetable(timetable)}."
+        if timetable.after_end:  # an entry does not have the times between its ends
+            history = self._recurrence.history
+            is_within = any(one.first_ms < from_ms < one.last_ms for one in history)
+            if is_within or from_ms <= self._known_ms:
+                return messages.TimeExplained("unknown", f"{_FORGOTTEN} {was}")
+            return messages.TimeExplained("unscheduled", f"It had no run at that time. {was}")
+        fires = explain_fires(timetable, from_ms - 1, 1)
+        if fires and fires[0].excluded and fires[0].nominal_ms < end_ms:
+            fire = fire_view(fires[0])
+            why = "; ".join(one for one in fire.why if one.startswith("excluded"))
+            return messages.TimeExplained("excluded", f"That time was {why}.", fire.nominal_at)
+        detail = f"It had no run at that time. {was}"
+        # The notes of the next time name a change of the clocks, which may have moved it.
+        if following := next((fire_view(one) for one in fires if not one.excluded), None):
+            notes = f" ({'; '.join(following.why)})" if following.why else ""
+            detail += f" By that rule, its next time was {following.local}{notes}."
+        return messages.TimeExplained("unscheduled", detail)
+
+
+def _first_time(timetable: Timetable, from_ms: int, to_ms: int) -> list[int]:
+    return [] if timetable.after_end else walk(timetable, from_ms - 1, to_ms, 1)
