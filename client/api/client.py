@@ -38,7 +38,13 @@ from timeball.client.api.create_middleware import CreateMiddleware, chain, creat
 from timeball.client.api.dead_letters import DeadLetterCalls
 from timeball.client.api.durable import DurableCalls
 from timeball.client.api.erasures import ErasureCalls
-from timeball.client.api.job_keywords import CreateKeywords, job_fields, shows_keywords
+from timeball.client.api.inheritance import inheriting, with_inherited
+from timeball.client.api.job_keywords import (
+    CREATE_FIELDS,
+    CreateKeywords,
+    job_fields,
+    shows_keywords,
+)
 from timeball.client.api.named_limits import LimitCalls
 from timeball.client.api.notifications import NotificationCalls
 from timeball.client.api.queues import QueueCalls
@@ -48,12 +54,12 @@ from timeball.client.api.tasks import TaskCalls
 from timeball.client.api.versions import VersionCalls
 from timeball.client.api.workers import WorkerCalls
 from timeball.client.api.workflows import WorkflowCalls
-from timeball.client.definitions.headers import ignoring_headers
+from timeball.client.definitions.headers import TaskCall, ignoring_headers
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import TimeballError
 from timeball.client.messages import After, At, NewJob
 from timeball.client.messages.base import DERIVED_ID_SUFFIX
-from timeball.client.runtime.running import WATCH
+from timeball.client.runtime.running import WATCH, calling_execution
 from timeball.client.transport.breaker import Breaker
 from timeball.client.transport.call_state import SeenIndex
 from timeball.client.transport.encoding import encode_batches, encode_request
@@ -235,7 +241,8 @@ class Client(
             queue: The queue that workers claim it from.
             schedule: `At`, `After`, `Every`, `Cron` or `Union`. Default: run now.
             priority: 0 to 9; higher runs first.
-            partition_key: Jobs with different keys share the queue fairly.
+            tenant: The customer for whom it works. In a task, that of the running job; "" for none.
+            partition_key: Jobs with different keys take turns. Default: their tenants do.
             retry: The retry policy. Default: `Retry()`.
             timeout_ms: Time limit of each attempt. Default: none.
             idempotency_key: Creates with the same key make only one job.
@@ -262,8 +269,8 @@ class Client(
             DuplicateJob: The key has a job, and `idempotency` rejects duplicates.
             Overloaded: The cluster or the queue is at a limit.
         """
-        fields = job_fields(options, CreateKeywords.__annotations__, "create()")
-        job = NewJob(payload=payload, **fields)
+        fields = job_fields(options, CREATE_FIELDS, "create()")
+        job = NewJob(payload=payload, **with_inherited(fields))
         if not self._middleware:
             return await self._create_one(request_id, job)
         # The cluster takes any job with a derived id for a repeat, and middleware may send several.
@@ -316,6 +323,8 @@ class Client(
             TimeballError: The cluster has refused a job, and `create` would raise this error for
                 it. The error's `jobs` are the results, whose `status` says which jobs exist.
         """
+        if calling_execution() is not None:  # a task has done this for its own jobs
+            jobs = [job if isinstance(job.payload, TaskCall) else inheriting(job) for job in jobs]
         send = partial(self._create_many, ids=_ids_from(request_id))
         results = await create_through(self._middleware, send, jobs)
         raise_if_refused(results)

@@ -50,6 +50,8 @@ class CreateKeywords(JobKeywords, total=False):
     debounce: Debounce | None
 
 
+CREATE_FIELDS = (*CreateKeywords.__annotations__, "derived")
+"""What `Client.create` accepts. Only tasks pass the last; see `inheritance`."""
 _DEFAULTS = {field.name: field.default for field in msgspec.structs.fields(NewJob)}
 _TAG_FIELDS = frozenset(name for name, default in _DEFAULTS.items() if default == ())
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import re
 import sys
 import uuid
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from types import ModuleType
@@ -27,12 +28,13 @@ from timeball.client.api.current import (
     configured_where,
     warn_if_variable_is_ignored,
 )
+from timeball.client.api.inheritance import with_derived, with_inherited
 from timeball.client.api.sync_client import SyncClient, run_sync
 from timeball.client.definitions.times import duration_ms, normalized
 from timeball.client.django import jobs
 from timeball.client.django.handlers import as_timeball_task
 from timeball.client.django.jobs import DjangoCall, DjangoTask, TaskResult
-from timeball.client.django.named_limits import limits_of
+from timeball.client.django.named_limits import by_name, limits_of
 from timeball.client.django.tasks_api import backends, base, exceptions, signals
 from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.hooks.enqueue import OutgoingCall, prepare
@@ -45,11 +47,13 @@ from timeball.client.outbox.destination import django_writer
 from timeball.client.outbox.table import OutboxTable, StoredRow
 from timeball.client.outbox.waiting import COMMIT_PREFIX
 from timeball.client.tasks import Envelope, Task
+from timeball.client.tasks.tenants import TenantArgument, checked_path, tenant_argument
 
 _OPTIONS = (
     *BACKEND_WHERE,
     "REQUEST_TIMEOUT_MS",
     "RETRY",
+    "TENANT",
     "TIMEOUT_MS",
     "WAIT_FOR_WORKER_MS",
     "ENQUEUE_ON_COMMIT",
@@ -130,6 +134,28 @@ class TimeballBackend(backends.BaseTaskBackend):
             "timeout_ms": self.options.get("TIMEOUT_MS"),
         }
 
+    def _tenant_argument(self, task: DjangoTask) -> TenantArgument | None:
+        """Return where a task's calls have their tenant. Raises `ImproperlyConfigured`."""
+        path = self._tenant_path
+        signature = inspect.signature(task.func)
+        return tenant_argument(task.module_path, path, signature, is_own=False) if path else None
+
+    @property
+    def _tenant_path(self) -> str:
+        given = self.options.get("TENANT")
+        with self._checking_options():
+            return "" if given is None else checked_path(given, "TENANT")
+
+    def _call_options(self, task: DjangoTask, args: Any, kwargs: Any) -> Mapping[str, Any]:
+        """Add the tenant of a call, and what the running job passes on."""
+        options = self._job_options(task)
+        # Django cannot tell its default priority from one that the task states.
+        stated: Mapping[str, Any] = {"priority": options["priority"]} if task.priority else {}
+        argument = self._tenant_argument(task)
+        if argument is not None and (tenant := argument.value_in(by_name(task, args, kwargs))):
+            stated = with_derived(stated, {"tenant": tenant})
+        return {**options, **with_inherited(stated)}
+
     def validate_task(self, task: DjangoTask) -> None:
         """Validate a task. Django calls this for each definition, so it also records them."""
         super().validate_task(task)
@@ -170,7 +196,7 @@ class TimeballBackend(backends.BaseTaskBackend):
             # `get_result` finds the job by this tag if no outbox has its row.
             tags=[RESULT_TAG + call.result_id] if call.result_id else [],
             limits=limits_of(task, args, kwargs),
-            **self._job_options(task),
+            **self._call_options(task, args, kwargs),
         )
         jobs.update(result, id=call.result_id or created.execution_id)
         notify = functools.partial(signals.task_enqueued.send, type(self), task_result=result)
@@ -246,7 +272,7 @@ class TimeballBackend(backends.BaseTaskBackend):
                 hint=f"The options are {', '.join(_OPTIONS)}.",
                 id="timeball.E001",
             )
-        for attribute in ("client", "retry"):
+        for attribute in ("client", "retry", "_tenant_path"):
             try:
                 getattr(self, attribute)
             except ImproperlyConfigured as error:

@@ -44,8 +44,13 @@ def limits_of(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tupl
     """Return the keys and costs of a call. Raises TypeError if the arguments do not fit."""
     if not (limits := declared_limits(task)):
         return ()
+    return resolve_limits(limits, by_name(task, args, kwargs))
+
+
+def by_name(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of a call, with the defaults. Raises TypeError if they do not fit."""
     context = [None] if task.takes_context else []
     bound = inspect.signature(task.func).bind(*context, *args, **kwargs)
     bound.apply_defaults()
-    # `bound` nests the arguments that `**kwargs` collects, but a limit may name one of them.
-    return resolve_limits(limits, {**kwargs, **bound.arguments})
+    # `bound` nests the arguments that `**kwargs` collects, but a key may come from one of them.
+    return {**kwargs, **bound.arguments}

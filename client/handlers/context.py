@@ -17,6 +17,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from timeball.client.api.client import Client
+from timeball.client.api.inheritance import passed_on
 from timeball.client.api.proxy import ProxyTarget
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.definitions.headers import headers_in, is_reserved
@@ -608,6 +609,11 @@ class ExecutionContext(DurableMethods, _WorkerSide):
     def queue(self) -> str:
         """The name of the job's queue."""
         return self.delivery.queue
+
+    @property
+    def tenant(self) -> str | None:
+        """The job's tenant as text, or None. A batch has one only if all its jobs have the same."""
+        return passed_on(self).get("tenant")
 
     @property
     def payload(self) -> Any:

@@ -175,7 +175,7 @@ def inherit_sensitive(calls: Iterable[OutgoingCall]) -> Iterable[OutgoingCall]:
     if running is not None and (masker := running.masker()) is not None:
         calls = [_with_inherited_marks(call, masker) for call in calls]
         if running.task_call is not None:
-            _check_limits(calls, *running.task_call)
+            _check_shown(calls, running.tenant, *running.task_call)
     return calls
 
 
@@ -188,10 +188,10 @@ def _with_inherited_marks(call: OutgoingCall, masker: Masker) -> OutgoingCall:
     return call._replace(job=replace(call.job, payload=marked))
 
 
-def _check_limits(
-    calls: Iterable[OutgoingCall], parameters: Any, arguments: Mapping[str, Any]
+def _check_shown(
+    calls: Iterable[OutgoingCall], tenant: str | None, parameters: Any, arguments: Mapping[str, Any]
 ) -> None:
-    """Raise TypeError if a limit would show a sensitive argument of the running task.
+    """Raise TypeError if a limit or a tenant would show a sensitive argument of the running task.
 
     A field of one may be harmless, such as the tenant in a login, so the node only warns of that.
     """
@@ -199,6 +199,8 @@ def _check_limits(
     for call in calls:
         if call.task is not None:
             resolve_limits(call.job.limits, masker=masker)
+            if call.job.tenant not in (None, tenant) and masker.is_repeated_in(call.job.tenant):
+                raise TypeError(f"{call.task.name}: a sensitive argument cannot be the tenant")
 
 
 def _of_application(headers: Mapping[str, str]) -> dict[str, str]:

@@ -12,6 +12,8 @@ from timeball.client.messages.schedules import Retry
 from timeball.client.messages.tenants import DerivedField, Tenant, TenantValue
 
 DEFAULT_PRIORITY = 5
+UNSTATED: dict[str, Any] = {"tenant": None, "priority": DEFAULT_PRIORITY, "partition_key": ""}
+"""The fields that a job passes on to the work that it starts, with their defaults."""
 MAX_TAG = 64
 MAX_TAGS = 16
 """Maximum number of `tags`, and of `requires`, of one job."""

@@ -59,6 +59,7 @@ from timeball.client.tasks.step_arguments import (
     read_parents,
     read_parents_blocking,
 )
+from timeball.client.tasks.tenants import TenantArgument
 from timeball.client.values.annotations import Unresolved, fields_of, members, resolve, signature_of
 from timeball.client.values.equality import own_verdict
 from timeball.client.values.numpy_values import is_array_class
@@ -102,12 +103,26 @@ class BatchTask(Task[[T], R]):
         self._check_direct_call()
         return self._of_list(*args, **kwargs)
 
+    def _tenant_argument(self, path: str, *, is_own: bool) -> TenantArgument | None:
+        """A batch task has one argument, so `tenant` names a field of its items, like `per`."""
+        (argument,) = self._parameters.signature.parameters
+        item = self._parameters.type_of(argument).kind
+        fields = fields_of(item)
+        first = path.partition(".")[0]
+        if fields is None or first in fields or hasattr(item, first):
+            return TenantArgument(self.name, f"{argument}.{path}", is_optional=not is_own)
+        if is_own:
+            raise TypeError(
+                f"task {self.name!r}: its tenant is {first!r}, but its items have no such "
+                f"field{suggestion(first, fields)}"
+            )
+        return None
+
     def _call_options(
         self, options: Mapping[str, Any], args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Mapping[str, Any]:
         item = args[0] if args else kwargs.get(self._argument)
-        options = super()._call_options(options, args, kwargs) if "limits" in options else options
-        return self._with_key(options, item)
+        return self._with_key(super()._call_options(options, args, kwargs), item)
 
     def _step_options(
         self, options: dict[str, Any], sent: Mapping[str, Any], later: Collection[str]

@@ -74,6 +74,7 @@ def _definition(task: Task[..., Any]) -> TaskDefinition:
     bare = TaskDefinition(
         description=clip(inspect.cleandoc(task.__doc__ or ""), _MAX_DESCRIPTION),
         batch_per=task.batch_per,
+        tenant_from=msgspec.UNSET if task._tenant is None else task._tenant.path,
         sensitive=task.sensitive,
         # A call by name skips these, because a node runs no application code. It then warns.
         has_hooks=bool(task._hooks.before_enqueue or (task.app and task.app.create_middleware)),
@@ -87,6 +88,7 @@ def _definition(task: Task[..., Any]) -> TaskDefinition:
         options = msgspec.msgpack.decode(encode_request(normalized(NewJob(**given))), type=NewJob)
         paths = [path for one in limits for path in (one.key_from, one.cost_from)]
         paths += options.debounce.paths if options.debounce else ()
+        paths.append(bare.tenant_from or "")
         schema = schema_of(parameters, [path for path in (*paths, *task.batch_per) if path])
         full = validated(replace(bare, options=options, limits=limits, schema=schema), "options")
         if len(msgspec.msgpack.encode(full)) <= _MAX_BYTES:

@@ -88,6 +88,7 @@ def task(
             passes as it is, and is logged once. Default: "strict", which refuses it.
         **options: Defaults for the task's jobs: the arguments of `Client.create`, except `payload`.
             `deadline`, `expires_after` and `cleanup_timeout` take a timedelta for the `…_ms` ones.
+            `tenant` takes the name of the argument that identifies a job's customer.
 
     Raises:
         TypeError: The function cannot be a task; the message names the parameter.

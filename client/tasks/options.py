@@ -170,6 +170,8 @@ def checked_options(
         name = misplaced.pop()
         raise TypeError(f"{caller}: {name} applies to all of its jobs; set it in the decorator")
     options = with_ms_names(options, CreateKeywords.__annotations__)
+    if options.get("tenant", "") is None:  # in a request, None would ask for the running job's
+        options = {**options, "tenant": ""}
     # Any other None is kept, because it removes the value of the task or the app.
     options = {k: v for k, v in options.items() if v is not None or k not in _IN_EVERY_JOB}
     allowed = [*TaskOptions.__annotations__, *others, *(options.keys() & {"request_id"})]
@@ -248,6 +250,20 @@ def check_values(options: Mapping[str, Any], task: str) -> None:
         except (ValueError, InvalidRequest) as error:
             hint = " (9 runs first)" if name == "priority" else ""
             raise ValueError(f"{error}{hint}") from None
+
+
+def check_keys(options: Mapping[str, Any], signature: inspect.Signature, task: str) -> None:
+    """Raise TypeError for a key that names an argument, and yet would be the same for all jobs."""
+    for option in ("partition_key", "concurrency_key", "idempotency_key"):
+        key = options.get(option)
+        if isinstance(key, str) and key in signature.parameters:
+            remedy = f"use with_options({option}={key}).enqueue(...)"
+            if option == "partition_key":
+                remedy = f"write tenant={key!r}"
+            raise TypeError(
+                f"task {task!r}: {option} is a fixed text, so all jobs would have the key {key!r}; "
+                f"for the value of that argument, {remedy}, or else choose another text"
+            )
 
 
 def check_debounce(debounce: object, signature: inspect.Signature, task: str) -> None:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, cast
 
 import msgspec
 
+from timeball.client.api.inheritance import inheriting
 from timeball.client.api.workflows import encode_steps
 from timeball.client.definitions.headers import ignoring_headers
 from timeball.client.hooks.enqueue import OutgoingCall, aprepare, needs_preparing, prepare
@@ -186,7 +187,7 @@ def _listed(item: FollowUp | Iterable[FollowUp]) -> Iterable[FollowUp]:
 def as_call(job: FollowUp) -> OutgoingCall:
     """Return a step or job as a job of its own. Raises TypeError or ValueError."""
     if isinstance(job, NewJob):
-        return OutgoingCall(None, job)
+        return OutgoingCall(None, inheriting(job))
     if not isinstance(job, Step):
         raise TypeError(f"expected task.step(...) or a NewJob, got {clip(repr(job), 80)}")
     if job._parents:

@@ -71,6 +71,7 @@ def describe_job_options(view: JobView) -> list[tuple[str, object]]:
     """Return a job's optional settings as (name, value) pairs."""
     after_ms = view.expires_after_ms
     return [
+        ("tenant", view.tenant),
         ("concurrency key", view.concurrency_key),
         ("limits", list(map(_format_limit, view.limits))),
         *(("held back", wait.text) for wait in view.waiting_for_limits),

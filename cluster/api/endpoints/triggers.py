@@ -41,7 +41,7 @@ from timeball.cluster.api.errors.rejections import (
 from timeball.cluster.api.parsing.edited_payloads import with_arguments, with_payload
 from timeball.cluster.api.parsing.jobs import JobParser
 from timeball.cluster.api.parsing.preconditions import reject_conditions
-from timeball.cluster.api.parsing.task_calls import check_edit, keys_after_edit
+from timeball.cluster.api.parsing.task_calls import check_edit, keys_after_edit, tenant_after_edit
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.views.jobs import marked_call, render_policy, render_settings
 from timeball.cluster.api.writes.admin import Write
@@ -358,6 +358,7 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
     is_edited = bool(body.args or body.remove) or body.payload is not msgspec.UNSET
     if is_edited:
         limits, key, warnings = keys_after_edit(services.state, job, payload)
+        copy = replace(copy, tenant=tenant_after_edit(services.state, job, payload) or None)
         copy = replace(copy, limits=limits, batch=copy.batch and replace(copy.batch, key=key))
         payload, tags = after_edit(outline_of(marked_call(call, job)), payload, fields_of(copy))
         copy = replace(copy, payload=payload, tags=tags)

@@ -24,6 +24,7 @@ from timeball.client.definitions.named_limits import Limit
 from timeball.client.definitions.sensitive import Masker
 from timeball.client.errors import Conflict, InvalidRequest
 from timeball.client.messages import LimitUse, TaskDefinition, TaskLimit, clip, is_reference
+from timeball.client.messages.options import UNSTATED
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.parsing.task_arguments import ArgumentSchema, Reading, refuse
 from timeball.cluster.api.parsing.tasks import called_task
@@ -33,7 +34,7 @@ from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.declarations import TaskDeclaration
 from timeball.cluster.state.schema.definitions import Options
 
-_NOT_OPTIONS = ("args", "queue", "headers", "limits")
+_NOT_OPTIONS = ("args", "queue", "headers", "limits", "inherited")
 _KEPT = (
     "the cluster cannot derive {} from the new arguments, so nothing of that has changed: if it"
     " depends on them, cancel the job and enqueue the task again"
@@ -95,6 +96,12 @@ def job_of_call(
         limits=_uses(definition, body.limits, values),
         **{k: v for k, v in given if v is not msgspec.UNSET and k not in _NOT_OPTIONS},
     )
+    if job.tenant is None and (tenant := _tenant(definition, values)):
+        job = replace(job, tenant=tenant, derived=("tenant",))
+    for field, default in UNSTATED.items():
+        value = getattr(body.inherited, field, default)
+        if getattr(job, field) == default != value and getattr(body, field) is msgspec.UNSET:
+            job = replace(job, **{field: value}, derived=(*job.derived, field))
     if headers and (key or job.idempotency_key):
         # Headers such as a trace context differ between two calls with one key, which must still
         # count as duplicates.
@@ -273,7 +280,40 @@ def _key_values(
 
 def _key_paths(definition: TaskDefinition) -> list[str]:
     paths = [path for limit in definition.limits for path in (limit.key_from, limit.cost_from)]
-    return [*paths, *definition.batch_per]
+    return [*paths, *definition.batch_per, definition.tenant_from or ""]
+
+
+def _tenant(definition: TaskDefinition, args: _KeyValues) -> str:
+    """Return the tenant in a call's arguments; "" for none. Raises InvalidRequest."""
+    if not definition.tenant_from:
+        return ""
+    value: Any = args.parsed
+    for name in definition.tenant_from.split("."):
+        value = value.get(name) if isinstance(value, dict) else getattr(value, name, None)
+    try:
+        return "" if value is None else messages.tenant_text(value)
+    except TypeError as error:
+        raise InvalidRequest.at(f"args.{definition.tenant_from}", str(error)) from None
+
+
+def tenant_of_call(task: TaskDeclaration | None, payload: bytes) -> str:
+    """Return the tenant that a task takes from a stored call; "" if the cluster cannot tell."""
+    with suppress(ValueError, InvalidRequest):  # its schema is invalid, or they do not fit it
+        if task is not None and _compiled(task.definition)[0].tenant_from:
+            definition, schema = _compiled(task.definition)
+            call = msgspec.msgpack.decode(payload)
+            args = call.get("args", {}) if called_task(call) else None
+            if isinstance(args, dict) and not django_call(args):
+                return _tenant(definition, _key_values(definition, schema, args, args))
+    return ""
+
+
+def tenant_after_edit(state: StateMachine, job: Job, payload: Any) -> str:
+    """Return the tenant of a job with a new payload. One that its caller has stated stays."""
+    task = state.declarations.tasks.named(called_task(payload)).get(job.queue)
+    if job.tenant not in ("", tenant_of_call(task, job.payload)):
+        return job.tenant
+    return tenant_of_call(task, pack_value(payload, "payload")) or job.tenant
 
 
 def _batch_key(definition: TaskDefinition, args: _KeyValues) -> str:

@@ -14,7 +14,14 @@ from timeball.cluster.state.schema.definitions import Options
 LONG = 10_000
 FIXED_LENGTH = ("debounce.digest", "on_end.retry.backoff")
 ADDED_AFTER_PARSING = ("workflow.", "put.")
-NOT_OF_A_REACTION = {"payload", "idempotency", "expires_after_ms", "deadline_ms"}
+NOT_OF_A_REACTION = {
+    "tenant",
+    "derived",
+    "payload",
+    "idempotency",
+    "expires_after_ms",
+    "deadline_ms",
+}
 """A reaction runs once for each ending, however late."""
 
 

@@ -107,7 +107,7 @@ function details(execution, job, run) {
  * @param {Api.FoundExecution | undefined} run
  */
 function summary(execution, job, run) {
-  const { job_id, workflow_id, origin, queue } = execution;
+  const { job_id, workflow_id, origin, queue, tenant } = execution;
   const latest = execution.attempts.at(-1);
   const inProgress = latest?.outcome === "open" || (latest?.suspended && !execution.finished_at);
   const call = /** @type {{ ending?: { execution_id?: string } } | undefined} */ (job?.payload);
@@ -115,6 +115,7 @@ function summary(execution, job, run) {
   return facts([
     ["Progress", inProgress && reportedProgress(latest.progress)],
     ["Queue", link("queues", queue)],
+    ["Tenant", tenant && html`<a href=${href("executions", "", { tenant })}>${tenant}</a>`],
     job?.timetable
       ? ["Schedule", link("schedules", job_id, job.timetable.name ?? job_id)]
       : ["Job", job_id],

@@ -36,6 +36,7 @@ const STATES = {
   running: "Running",
 };
 const MORE_FILTERS = {
+  tenant: "Tenant",
   error_type: "Error type",
   worker: "Worker",
   tag: "Tag",
@@ -50,7 +51,7 @@ const EXAMPLES = [
   ["connection refused", "Words of an error"],
   [
     "task:charge state:dead",
-    "Filters: also queue, tag, key, id, workflow, worker, error and error_type",
+    "Filters: also tenant, queue, tag, key, id, workflow, worker, error and error_type",
   ],
 ];
 

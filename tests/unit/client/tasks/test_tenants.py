@@ -1,0 +1,447 @@
+"""A job gets its tenant from one declaration, and passes it on with its priority and its key."""
+
+import asyncio
+import enum
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from datetime import timedelta
+from uuid import UUID
+
+import pytest
+
+from timeball.client import App, Debounce, Ending, Every, Retry, Workflow, current_execution
+from timeball.client.errors import InvalidRequest, KeyReused
+from timeball.client.messages import NewJob, NewStep, Success, tenant_text
+from timeball.client.testing import VirtualCluster
+
+ORG = UUID("8f14e45f-ceea-467f-a8cb-3e1b7f6c2d90")
+HOUR = timedelta(hours=1)
+
+
+class Plan(enum.Enum):
+    ACME = 42
+
+
+@dataclass
+class Lead:
+    org_id: int
+    email: str = ""
+
+
+async def found(client, **filters):
+    return [one async for one in client.search_executions(state="any", **filters)]
+
+
+async def placing(client, task):
+    """Return the tenant, priority and partition key of each job of a task, oldest first."""
+    jobs = [job async for job in client.jobs(task=task)]
+    return [(job.tenant, job.priority, job.partition_key) for job in reversed(jobs)]
+
+
+@pytest.mark.parametrize(
+    "spellings", [(ORG, str(ORG), str(ORG).upper()), (42, "42", Plan.ACME), ("aB3",)]
+)
+async def test_every_spelling_of_a_tenant_finds_the_jobs_of_all_and_no_others(spellings):
+    async with VirtualCluster() as cluster:
+        client = cluster.client()
+        for tenant in (*spellings, "Ab3", "420", None):
+            await client.create(payload={"org": 42}, tenant=tenant, tags=["42"])
+        for tenant in spellings:
+            assert len(await found(client, tenant=tenant)) == len(spellings)
+            assert (await client.preview_bulk("cancel", tenant=tenant)).matched == len(spellings)
+        typed = str(spellings[0]).upper() if spellings[0] is ORG else spellings[0]
+        assert len(await found(client, query=f"tenant:{typed}")) == len(spellings)
+        with pytest.raises(InvalidRequest, match="tenant"):
+            await client.preview_bulk("cancel", tenant="", queue="default")
+
+
+@pytest.mark.parametrize("value", [True, 1.5, b"x", [1], Lead(1)])
+def test_value_that_is_no_id_is_refused(value):
+    with pytest.raises(TypeError, match="a tenant is a str, an int"):
+        tenant_text(value)
+
+
+async def test_tenant_is_the_call_s_or_else_the_argument_that_the_task_or_its_app_names():
+    app = App("crm", tenant="org_id")
+    seen = []
+
+    def define(name, function, **options):
+        return app.task(name=name, **options)(function)
+
+    def note():
+        seen.append(current_execution().tenant)
+
+    async def plain(org_id: UUID | None = ORG):
+        note()
+
+    async def other(org_id: int, company_id: int):
+        note()
+
+    async def nested(lead: Lead):
+        note()
+
+    async def sweep():
+        note()
+
+    plain = define("plain", plain)
+    calls = [
+        (plain, (), str(ORG)),
+        (plain, (None,), None),
+        (plain.with_options(tenant=7), (), "7"),
+        (plain.with_options(tenant=None), (), None),
+        (define("other", other, tenant="company_id"), (1, 2), "2"),
+        (define("shared", other, tenant=None), (1, 2), None),
+        (define("nested", nested, tenant="lead.org_id"), (Lead(3),), "3"),
+        (define("sweep", sweep), (), None),
+    ]
+    async with VirtualCluster() as cluster, app.running():
+        for task, args, tenant in calls:
+            await task.aenqueue(*args)
+            await task.aenqueue_many([args, task.prepare(*args)])
+            await cluster.run_until_idle()
+            assert seen == [tenant] * 3, task
+            seen.clear()
+
+
+async def child_of(route, run, task):
+    match route:
+        case "follow_up":
+            run.follow_up(task.step())
+        case "add_steps":
+            run.add_steps(task.step())
+        case "call":
+            await run.call("child", task.step())
+        case "enqueue":
+            await task.aenqueue()
+        case "enqueue_many":
+            await task.aenqueue_many([()])
+        case "prepare":
+            await task.aenqueue_many([task.prepare()])
+        case "send_or_start":
+            await task.asend_or_start(f"key-{task.options.get('priority')}", "topic")
+        case "workflow":
+            await Workflow(task.step()).submit(run.client)
+        case "by_name":
+            await run.client.enqueue_task(task.name)
+
+
+ROUTES = "follow_up add_steps call enqueue enqueue_many prepare send_or_start workflow by_name"
+
+
+@pytest.mark.parametrize("route", ROUTES.split())
+@pytest.mark.parametrize("has_middleware", [False, True])
+async def test_started_work_inherits_what_it_does_not_state(route, has_middleware):
+    async def passing(job, call_next):
+        return await call_next(job)
+
+    app = App("crm", tenant="org_id", create_middleware=[passing] * has_middleware)
+
+    @app.task(name="child")
+    async def child() -> None: ...
+
+    @app.task(name="own", priority=5, partition_key="bulk", tenant=None)
+    async def own() -> None: ...
+
+    @app.task(name="parent", priority=9)
+    async def parent(org_id: int, states: bool) -> None:
+        await child_of(route, current_execution(), own if states else child)
+
+    async with VirtualCluster() as cluster, app.running():
+        for states in (False, True):
+            await parent.with_options(partition_key="import").aenqueue(7, states)
+        await cluster.run_until_idle()
+        assert await placing(cluster.client(), "child") == [("7", 9, "import")]
+        # A declaration does not say whether its task has stated the default priority.
+        priority = 9 if route == "by_name" else 5
+        assert await placing(cluster.client(), "own") == [(None, priority, "bulk")]
+
+
+async def test_plain_jobs_and_those_of_a_thread_pool_inherit_too():
+    app = App("crm", tenant="org_id")
+
+    @app.task(name="child")
+    def child() -> None: ...
+
+    @app.task(name="parent", priority=9)
+    def parent(org_id: int) -> None:
+        run = current_execution()
+        run.sync_client.create(queue="raw", task="raw")
+        run.sync_client.create_many([NewJob("raw", task="raw")])
+        run.follow_up(NewJob("raw", task="raw"))
+        with ThreadPoolExecutor() as pool:
+            run.follow_up(pool.submit(child.step).result())
+
+    async with VirtualCluster() as cluster, app.running():
+        await parent.aenqueue(7)
+        await cluster.advance(seconds=5)
+        assert await placing(cluster.client(), "raw") == [("7", 9, "")] * 3
+        assert await placing(cluster.client(), "child") == [("7", 9, "")]
+
+
+async def test_small_customer_does_not_wait_for_another_s_follow_ups():
+    app = App("crm")
+    order = []
+
+    @app.task(name="row")
+    async def row(customer: str) -> None:
+        order.append(customer)
+        await asyncio.sleep(1)
+
+    @app.task(name="fan_out")
+    async def fan_out(customer: str, rows: int) -> None:
+        current_execution().follow_up(row.step(customer) for _ in range(rows))
+
+    async with VirtualCluster() as cluster, app.running(concurrency=1):
+        await fan_out.with_options(partition_key="big").aenqueue("big", 60)
+        await fan_out.with_options(partition_key="small").aenqueue("small", 1)
+        await cluster.run_until_idle()
+    assert order.index("small") <= 2
+
+
+async def test_tenants_take_turns_unless_a_job_has_a_partition_key():
+    async with VirtualCluster() as cluster:
+        client = cluster.client()
+        for queue, key in (("turns", ""), ("one", "all")):
+            tenants = [f"t{number}" for number in range(50)]
+            jobs = [NewJob(queue, x, partition_key=key, tenant=x) for x in tenants for _ in "abc"]
+            await client.create_many(jobs)
+            claimed = await client.claim(queue=queue, worker="w", max_executions=150)
+            order = [one.tenant for one in claimed.executions]
+            assert order == (sorted(tenants * 3, key=tenants.index) if key else tenants * 3)
+
+
+async def test_reaction_rerun_and_continuation_keep_the_tenant():
+    app = App("crm", tenant="org_id")
+
+    @app.task(name="ended")
+    async def ended(ending: Ending) -> None: ...
+
+    @app.task(name="urgent_end", priority=8, partition_key="ends")
+    async def urgent_end(ending: Ending) -> None: ...
+
+    @app.task(name="work", on_end=ended, priority=2, retry=Retry(max_attempts=1))
+    async def work(org_id: int) -> None:
+        await current_execution().checkpoint("first", lambda: 1)
+
+    async with VirtualCluster() as cluster, app.running():
+        client = cluster.client()
+        job = await work.with_options(partition_key="k").aenqueue(7)
+        stated = await work.with_options(on_end=urgent_end, tenant="own").aenqueue(7)
+        await cluster.run_until_idle()
+        assert await placing(client, "ended") == [("7", 2, "k")]
+        assert await placing(client, "urgent_end") == [("own", 8, "ends")]
+        copies = [
+            await client.rerun(job.job_id),
+            await client.continue_execution(job.id),
+            await client.rerun(job.job_id, args={"org_id": 8}),
+            await client.rerun(stated.job_id, args={"org_id": 8}),
+        ]
+        tenants = [(await client.job(copy.job_id)).tenant for copy in copies]
+        assert tenants == ["7", "7", "8", "own"]
+        later = await work.with_options(delay=HOUR).aenqueue(7)
+        await client.update_job(later.job_id, payload=work.envelope(9))
+        assert (await client.job(later.job_id)).tenant == "9"
+
+
+async def test_node_passes_the_tenant_on_for_a_worker_that_does_not():
+    async with VirtualCluster() as cluster:
+        client = cluster.client()
+        await client.create(tenant="acme")
+        (one,) = (await client.claim(worker="w")).executions
+        jobs = [NewJob("next", task="job"), NewJob("next", task="job", tenant="")]
+        steps = {"a": NewStep("next", task="step")}
+        await client.complete([Success(one.execution_id, one.token, jobs=jobs, steps=steps)])
+        assert [x[0] for x in await placing(client, "job")] == ["acme", None]
+        assert [x[0] for x in await placing(client, "step")] == ["acme"]
+
+
+async def test_step_has_the_tenant_of_its_parents_if_they_have_just_one():
+    app = App("crm", tenant="org_id")
+
+    @app.task(name="load")
+    async def load(org_id: int) -> int:
+        return org_id
+
+    @app.task(name="report")
+    async def report(rows: list[int]) -> None: ...
+
+    async with VirtualCluster() as cluster, app.running():
+        for orgs in ([1, 1], [1, 2]):
+            await Workflow(report.step([load.step(org).output for org in orgs])).submit(
+                cluster.client()
+            )
+            await cluster.run_until_idle()
+        assert [x[0] for x in await placing(cluster.client(), "report")] == ["1", None]
+    with pytest.raises(TypeError, match="another step's output"):
+        load.step(load.step(1).output)
+
+
+async def test_schedules_get_their_tenant_with_the_deploy_that_names_it():
+    def deployed(**settings):
+        app = App("crm", **settings)
+
+        @app.task(name="digest")
+        async def digest(org_id: int) -> None:
+            seen.append(current_execution().tenant)
+
+        return app, digest
+
+    seen = []
+    old, old_digest = deployed()
+    new, digest = deployed(tenant="org_id")
+    async with VirtualCluster() as cluster:
+        async with old.running():
+            await old_digest.aput_schedule("one", Every(HOUR), 1)
+        async with new.running():
+            await digest.aput_schedule("two", Every(HOUR), 2)
+            await digest.with_options(tenant="own").aput_schedule("three", Every(HOUR), 3)
+            await old_digest.aput_schedule("two", Every(HOUR), 2)
+            await cluster.advance(minutes=61)
+        assert sorted(seen) == ["1", "2", "own"]
+        assert [x.job.tenant async for x in cluster.client().schedules(tenant=2)] == ["2"]
+
+
+async def test_call_by_name_gets_the_tenant_of_its_argument():
+    app = App("crm", tenant="org_id")
+
+    @app.task(name="load")
+    async def load(org_id: UUID = ORG) -> None: ...
+
+    async with VirtualCluster() as cluster, app.running():
+        client = cluster.client()
+        first = await load.with_options(idempotency_key="k").aenqueue(ORG)
+        again = await client.enqueue_task("load", {"org_id": str(ORG)}, idempotency_key="k")
+        assert again.job_id == first.job_id
+        await client.enqueue_task("load", {"org_id": str(ORG).upper()})
+        await client.enqueue_task("load")
+        await client.enqueue_task("load", tenant=5)
+        assert [x[0] for x in await placing(client, "load")] == [str(ORG)] * 3 + ["5"]
+
+
+async def test_batch_mixes_tenants_and_passes_on_only_one_that_all_its_items_have():
+    app = App("crm", tenant="org_id")
+    calls = []
+
+    @app.task(name="child")
+    async def child() -> None: ...
+
+    @app.batch(name="index", size=10)
+    async def index(leads: list[Lead]) -> None:
+        run = current_execution()
+        calls.append((run.tenant, [job.tenant for job in run.batch]))
+        await child.aenqueue()
+        run.batch[-1].follow_up(child.step())
+
+    @app.batch(name="count", size=10)
+    async def count(numbers: list[int]) -> None: ...
+
+    async with VirtualCluster() as cluster, app.running():
+        for orgs in ([1, 2], [3, 3]):
+            await index.aenqueue_many([(Lead(org),) for org in orgs])
+            await cluster.run_until_idle()
+        await count.aenqueue(5)
+        assert calls == [(None, ["1", "2"]), ("3", ["3", "3"])]
+        assert [x[0] for x in await placing(cluster.client(), "child")] == [None, "2", "3", "3"]
+        assert await placing(cluster.client(), "count") == [(None, 5, "")]
+
+
+async def test_idempotency_key_ignores_what_is_inherited_but_not_a_stated_tenant():
+    app = App("crm", tenant="org_id")
+
+    @app.task(name="refresh", idempotency_key="rates")
+    async def refresh() -> None: ...
+
+    @app.task(name="parent", retry=Retry(max_attempts=1))
+    async def parent(org_id: int) -> None:
+        await refresh.aenqueue()
+
+    async with VirtualCluster() as cluster, app.running():
+        for org in (1, 2):
+            job = await parent.with_options(priority=org, partition_key=f"k{org}").aenqueue(org)
+            await job.result()
+        assert (await refresh.aenqueue()).status == "duplicate"
+        await cluster.client().create(tenant=1, idempotency_key="k")
+        with pytest.raises(KeyReused):
+            await cluster.client().create(tenant=2, idempotency_key="k")
+
+
+async def test_debounce_merges_only_within_a_tenant():
+    async with VirtualCluster() as cluster:
+        debounce = Debounce(key="all", delay=HOUR)
+        made = [await cluster.client().create(tenant=x, debounce=debounce) for x in (1, 2, 1)]
+        assert [one.merged for one in made] == [False, False, True]
+
+
+@pytest.mark.parametrize("many", [False, True])
+async def test_suspended_run_does_not_repeat_an_enqueue_after_a_deploy_names_the_tenant(many):
+    def deployed(**settings):
+        app = App("crm", **settings)
+
+        @app.task(name="mail")
+        async def mail(org_id: int) -> None: ...
+
+        @app.task(name="onboard")
+        async def onboard(org_id: int) -> None:
+            await (mail.aenqueue_many([(org_id,)]) if many else mail.aenqueue(org_id))
+            await current_execution().sleep("wait", HOUR)
+
+        return app, onboard
+
+    old, onboard = deployed()
+    async with VirtualCluster() as cluster:
+        async with old.running():
+            job = await onboard.aenqueue(7)
+            await cluster.advance(minutes=10)
+        async with deployed(tenant="org_id")[0].running():
+            await cluster.advance(hours=2)
+        execution = await cluster.client().execution(job.id)
+        assert (execution.state, execution.warnings) == ("succeeded", ())
+        assert len(await placing(cluster.client(), "mail")) == 1
+
+
+async def test_sensitive_argument_becomes_neither_a_tenant_nor_a_child_s_key():
+    app = App("crm", tenant="org_id", sensitive=["email"])
+    email = "ann@example.com"
+
+    @app.task(name="child")
+    async def child(org_id: str = "") -> None: ...
+
+    async def greet(email: str, leaks: bool = False) -> None:
+        await child.aenqueue(email if leaks else "")
+
+    with pytest.raises(TypeError, match="sensitive argument 'email' cannot be the tenant"):
+        app.task(name="refused", tenant="email")(greet)
+    task = app.task(name="greet", retry=Retry(max_attempts=1))(greet)
+    async with VirtualCluster() as cluster, app.running():
+        with pytest.raises(TypeError, match="cannot be the tenant"):
+            await task.with_options(tenant=email).aenqueue(email)
+        await task.with_options(partition_key=email).aenqueue(email)
+        leak = await task.aenqueue(email, leaks=True)
+        await cluster.run_until_idle()
+        ((tenant, _, key),) = await placing(cluster.client(), "child")
+        assert (tenant, len(key)) == (None, 64)
+        assert (
+            "cannot be the tenant"
+            in (await cluster.client().execution(leak.id)).attempts[0].message
+        )
+
+
+@pytest.mark.parametrize("option", ["partition_key", "concurrency_key", "idempotency_key"])
+def test_fixed_key_that_names_an_argument_is_refused(option):
+    def bill(customer: str) -> None: ...
+
+    with pytest.raises(TypeError, match="all jobs would have the key 'customer'"):
+        App("crm").task(**{option: "customer"})(bill)
+    task = App("crm").task(**{option: "billing"})(bill)
+    assert task.with_options(**{option: "customer"}).prepare("x") is not None
+
+
+def test_mistakes_in_naming_the_argument_are_explained():
+    def load(org_id: object) -> None: ...
+
+    with pytest.raises(TypeError, match="no such parameter.*org_id"):
+        App("crm").task(tenant="orgid")(load)
+    with pytest.raises(TypeError, match="takes the name of an argument"):
+        App("crm", tenant=42)
+    with pytest.raises(TypeError, match="'org_id' cannot be the tenant.*got list"):
+        App("crm", tenant="org_id").task(load).prepare([1, 2])
