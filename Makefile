@@ -58,7 +58,7 @@ FIRST ?= 0
 	release-check test-interpreted test-long test-compiled test-oldest test-newest test-upgrade test-stalls test-lowest test-macos test-windows test-hosts \
 	lint types types-python types-systems types-ui layers docs \
 	format format-ui fuzz simulate chaos chaos-haproxy timetables mutants model cost record-cost setup chromium spin valgrind \
-	system-packages programs node_modules screenshot record-release pins clean
+	cost-of-tenants system-packages programs node_modules screenshot record-release pins clean
 
 demo: $(SERVER) $(EVERYDAY_CORE)
 	$(BIN)/timeball demo
@@ -309,6 +309,9 @@ model: spin
 # Compares the instructions per execution of a leader and a worker with tests/cost/budget.toml.
 cost: build/cost/.installed valgrind
 	build/cost/bin/python tests/cost/budget.py
+
+cost-of-tenants: build/cost/.installed valgrind
+	PYTHONPATH=tests build/cost/bin/python -m cost.tenants
 
 record-cost: build/cost/.installed valgrind
 	build/cost/bin/python tests/cost/budget.py --record

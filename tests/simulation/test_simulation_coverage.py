@@ -66,7 +66,7 @@ def test_every_option_of_a_job_is_drawn_with_every_other():
     rng, drawn = random.Random(0), set()
     for _ in range(2_000):
         drawn.update(combinations(sorted(draw_mix(rng, (), (), ()).job_options(rng)), 2))
-    options = sorted({*NewJob.__struct_fields__} - {"payload", "task"})
+    options = sorted({*NewJob.__struct_fields__} - {"payload", "task", "derived"})
     assert {*combinations(options, 2)} - drawn == FORBIDDEN_PAIRS
 
 

@@ -330,6 +330,7 @@ async def marked_up(cluster, client):
         return markup("result")
 
     worker = real_worker(client, tasks=[handle], name=markup("worker"))
+    handle = handle.with_options(tenant=markup("tenant"))
     async with worker:
         keyed = handle.with_options(idempotency_key=markup("idempotency"))
         good = await keyed.submit(client, {markup("name"): markup("payload")})
@@ -362,7 +363,7 @@ async def marked_up(cluster, client):
             f"executions/{good.execution_id}": "task payload result tag partition concurrency",
             f"executions/{bad.execution_id}": "type message worker output",
             f"executions/{waiting.execution_id}": "requires",
-            f"jobs/{good.job_id}": "name idempotency",
+            f"jobs/{good.job_id}": "name idempotency tenant",
             "dead": "task type message",
             "workflows": "workflow",
             f"workflows/{workflow}?step=a": "workflow task message",

@@ -34,7 +34,7 @@ def check_sizes(machine: StateMachine) -> None:
 
 def kind_of(job):
     options = job.options
-    keys = job.partition_key, options.concurrency_key, options.batch
+    keys = job.partition, options.concurrency_key, options.batch
     places = tuple((use.limit, use.key) for use in options.limits)
     return job.queue, keys, options.task, options.requires, places
 
@@ -61,7 +61,7 @@ def sizes_add_up(machine: StateMachine) -> bool:
                 kinds[kind_of(job)] = job
     keys: Counter[str] = Counter()
     for job in kinds.values() if store.level >= KEY_COSTS else ():  # a golden journal starts lower
-        keys[job.queue] += key_bytes(job.partition_key, job.options)
+        keys[job.queue] += key_bytes(job.partition, job.options)
     jobs = unfinished.total() + keys.total()
     return (
         (memory.jobs, memory.finished, memory.dead) == (jobs, finished, dead)

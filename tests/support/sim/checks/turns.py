@@ -60,10 +60,10 @@ class TurnChecker:
         job, options = execution.job, execution.job.options
         needs = options.task or options.requires or execution.table or job.recurrence
         if needs or options.concurrency_key or options.limits or options.batch or options.debounce:
-            keys = [job.partition_key, options.concurrency_key, *(x.key for x in options.limits)]
+            keys = [job.partition, options.concurrency_key, *(x.key for x in options.limits)]
             keys += [options.batch.key] if options.batch else []
             self._others[execution] = [(job.queue, key) for key in keys]
-        elif job.partition_key:
+        elif job.partition:
             self._not_due[execution] = None
 
     def _judge_claims(self, state, index: int, entry: bytes, applied) -> Iterator[str]:
@@ -81,8 +81,8 @@ class TurnChecker:
     def _judge_grant(self, granted: Execution, index: int) -> Iterator[str]:
         job = granted.job
         self._grants += 1
-        since, number, priority = self._served.get((job.queue, job.partition_key), (0, 0, -1))
-        self._served[job.queue, job.partition_key] = index, self._grants, job.priority
+        since, number, priority = self._served.get((job.queue, job.partition), (0, 0, -1))
+        self._served[job.queue, job.partition] = index, self._grants, job.priority
         # A key that had no further job then has left the round, and joined it again.
         has_stayed = self._ready.pop(granted, index + 1) <= since
         if not (has_stayed and priority == job.priority and self._is_plain(job, since)):
@@ -94,12 +94,12 @@ class TurnChecker:
                 job.queue,
                 priority,
             ) and ready_from <= since
-            was_passed = self._served.get((other.queue, other.partition_key), (0, 0))[1] < number
+            was_passed = self._served.get((other.queue, other.partition), (0, 0))[1] < number
             if is_rival and was_passed and self._is_plain(other, since):
-                yield f"turns: {job.partition_key} was served twice while job {other.id} waited"
+                yield f"turns: {job.partition} was served twice while job {other.id} waited"
                 return
 
     def _is_plain(self, job, since: int) -> bool:
         """Return whether a job's key has had only plain jobs from this index on."""
-        name = job.queue, job.partition_key
+        name = job.queue, job.partition
         return self._plain_from[name] <= since and not any(name in x for x in self._others.values())

@@ -68,6 +68,7 @@ OPTIONS: dict[str, Callable[[random.Random], Any]] = {
     "schedule": _one_of(After(delay_ms=200), After(delay_ms=1_500), After(delay_ms=DAY_MS)),
     "priority": _one_of(0, 9),
     "partition_key": _one_of(*KEYS),
+    "tenant": _one_of(*KEYS, 7, None),
     "retry": _one_of(Retry(max_attempts=1), Retry(max_attempts=2, backoff="fixed", initial_ms=900)),
     "timeout_ms": _one_of(900, 5_000),
     "idempotency_key": _one_of(*ENTITIES, *ENTITIES, "once"),
@@ -89,7 +90,7 @@ OPTIONS: dict[str, Callable[[random.Random], Any]] = {
     "batch": _one_of(Batch(BATCH_SIZE, wait_ms=300)),
     "on_end": _one_of(Reaction("ended", REACTIONS, APP, retry=_PATIENT)),
 }
-"""A draw for each field of `NewJob`, except the payload and its task."""
+"""A draw for each field of `NewJob`, except the payload, its task and what the client derives."""
 _RARER = {"batch", "schedule", "expires_at", "expires_after_ms", "debounce"}
 """Jobs with these options often make no durable call, so most jobs must not have them."""
 _COMMON = {"call": 10, "many": 3, "workflow": 1, "replacement": 1, "replay": 3}

@@ -92,6 +92,8 @@ class MixedWorkload:
         self, rng: random.Random, without: Iterable[str] = (), depth: int = 0
     ) -> tuple[Any, Program]:
         """Return a task with options, and its argument."""
+        if not self.around.knows_tenants():
+            without = (*without, "tenant")
         options = self.mix.job_options(rng, without, depth)
         task = self.hosts[0].app.tasks["batched" if "batch" in options else "single"]
         return task.with_options(**options), self.mix.program(rng, depth)

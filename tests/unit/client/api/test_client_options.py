@@ -112,9 +112,10 @@ def test_cli_create_sends_job_options(kit) -> None:
         kit, f"{words} --expires-at 2026-01-02T00:00:00Z", "/v1/jobs", kit.Answer(201, CREATED)
     )
     assert {name: seen.body[name] for name in OPTIONS} == OPTIONS
-    words = "job create --name n --every 1m --requires gpu --expires-after 1s"
+    words = "job create --name n --every 1m --requires gpu --expires-after 1s --tenant 42"
     seen, _ = call(kit, words, "/v1/jobs/by-name/n", kit.Answer(200, CHANGED))
     assert (seen.body["requires"], seen.body["expires_after_ms"]) == (["gpu"], 1_000)
+    assert seen.body["tenant"] == "42"
 
 
 @pytest.mark.parametrize(

@@ -47,6 +47,7 @@ from timeball.client.testing import ImmediateCluster, allow_real_cluster
     [
         {"priority": 10},
         {"queue": "no spaces"},
+        {"tenant": "t" * 256},
         {"tags": ["t" * 65]},
         {"idempotency": Idempotency(window_ms=5)},
         {"idempotency_key": "k", "idempotency": Idempotency(window_ms=5, until="job_ends")},
@@ -365,3 +366,13 @@ def test_row_keeps_its_limits_and_is_refused_if_its_cost_can_never_fit(shop):
     shop.sender().send()
     assert [job.limits for job in shop.client.jobs()] == [(LimitUse("tenant", "5", 5),)]
     assert shop.states() == ["sent", "refused"]
+
+
+def test_row_keeps_the_tenant_of_its_argument(shop):
+    @shop.app.task(tenant="org_id")
+    def bill(org_id: int) -> None: ...
+
+    with shop.connection:
+        bill.using(shop.connection).enqueue(7)
+    shop.sender().send()
+    assert [job.tenant for job in shop.client.jobs()] == ["7"]

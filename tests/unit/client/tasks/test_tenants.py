@@ -439,9 +439,9 @@ def test_fixed_key_that_names_an_argument_is_refused(option):
 def test_mistakes_in_naming_the_argument_are_explained():
     def load(org_id: object) -> None: ...
 
-    with pytest.raises(TypeError, match="no such parameter.*org_id"):
+    with pytest.raises(TypeError, match=r"no such parameter.*org_id"):
         App("crm").task(tenant="orgid")(load)
     with pytest.raises(TypeError, match="takes the name of an argument"):
         App("crm", tenant=42)
-    with pytest.raises(TypeError, match="'org_id' cannot be the tenant.*got list"):
+    with pytest.raises(TypeError, match=r"'org_id' cannot be the tenant.*got list"):
         App("crm", tenant="org_id").task(load).prepare([1, 2])

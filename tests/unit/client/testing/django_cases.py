@@ -24,7 +24,7 @@ settings.configure(
     TASKS={
         "default": {
             "BACKEND": "timeball.client.django.TimeballBackend",
-            "OPTIONS": {"URLS": os.environ["TIMEBALL_URLS"]},
+            "OPTIONS": {"URLS": os.environ["TIMEBALL_URLS"], "TENANT": "customer"},
         }
     },
 )
@@ -122,6 +122,13 @@ async def acount_later():
 @limited(App("partner").limit("partner", max_concurrency=1).per("customer"))
 def sync_customer(context, customer):
     return customer
+
+
+@django_task(priority=100)
+def fan_out(customer):
+    divide.enqueue(1)
+    divide.using(priority=-100).enqueue(2)
+    return current_execution().tenant
 
 
 def add_row(name: str) -> None:
@@ -415,6 +422,13 @@ class InTransaction(TestCase):
             result.refresh()
             (job,) = cluster.client().jobs()
         assert (result.return_value, job.limits[0].key) == (7, "7")
+
+    def test_django_task_has_the_tenant_of_its_argument_and_passes_it_on(self):
+        with ImmediateCluster() as cluster:
+            result = fan_out.enqueue(7)
+            result.refresh()
+            jobs = [(job.tenant, job.priority) for job in cluster.client().jobs()]
+        assert (result.return_value, jobs) == ("7", [("7", 0), ("7", 9), ("7", 9)])
 
     def test_erase_finds_a_positional_argument_by_its_name(self):
         with ImmediateCluster() as cluster:

@@ -38,6 +38,7 @@ def ended(number, payload=None, options=None):
         4_096 + number, queue, payload, NOW_MS, DEFAULT_POLICY, 5, f"é{number % 9}", 0, key, Runs()
     )
     job.options, job.state = options or OPTIONS[number % 3], JobState.COMPLETED
+    job.tenant = f"é-{number % 7}" if number % 3 else ""
     execution = succeeded(job, f"w{number % 2}", NOW_MS)
     execution.due_ms -= number
     if number % 400 == 399:

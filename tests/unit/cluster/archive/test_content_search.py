@@ -26,7 +26,9 @@ ORDER = {
     "card": {"number": "4242-4242"},
 }
 KEYS = {"idempotency_key": "Idem-1", "partition_key": "part-1", "concurrency_key": "conc-1"}
+KEYS["tenant"] = "Org-1"
 FOUND_BY = [
+    *("tenant:Org-1", "org-1"),
     *("order=1042", 'order="1042"', "1042", "code=1043", "customer.id=7", "ORDER=1042 paid=true"),
     *("items.sku=a-1", "items.sku=ü-2", "price=19.90", "19.9", "at=2030-01-02T00:00:00Z"),
     *('customer.name="jane doe"', "Jane Doe", r'note="say \"hi\", \\o/"', "order=1042, code=1043"),
@@ -36,6 +38,7 @@ FOUND_BY = [
 NOT_FOUND_BY = [
     *("order=104", "order=1043", "id=7", "customer=7", "order=1042 code=1", "Jane", "key:eu"),
     *("partition_key:conc-1", "1042 queue:other", "error:1042", "order=", "order"),
+    *("tenant:org-1", "tenant:part-1"),
     *("4242-4242", "card.number=4242-4242", "card=***"),
 ]
 
