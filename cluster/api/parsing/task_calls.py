@@ -21,7 +21,7 @@ from msgspec.structs import asdict, replace
 from timeball.client import messages
 from timeball.client.definitions.headers import checked_headers
 from timeball.client.definitions.named_limits import Limit
-from timeball.client.definitions.sensitive import Masker
+from timeball.client.definitions.sensitive import Masker, whole_strings
 from timeball.client.errors import Conflict, InvalidRequest
 from timeball.client.messages import LimitUse, TaskDefinition, TaskLimit, clip, is_reference
 from timeball.client.messages.options import UNSTATED
@@ -96,6 +96,8 @@ def job_of_call(
         limits=_uses(definition, body.limits, values),
         **{k: v for k, v in given if v is not msgspec.UNSET and k not in _NOT_OPTIONS},
     )
+    if body.tenant and whole_strings(definition.sensitive, args).is_repeated_in(body.tenant):
+        raise InvalidRequest.at("tenant", "a sensitive argument cannot be the tenant")
     if job.tenant is None and (tenant := _tenant(definition, values)):
         job = replace(job, tenant=tenant, derived=("tenant",))
     for field, default in UNSTATED.items():

@@ -243,6 +243,21 @@ async def test_reaction_rerun_and_continuation_keep_the_tenant():
         assert (await client.job(later.job_id)).tenant == "9"
 
 
+async def test_schedule_that_a_job_puts_has_its_tenant_but_not_its_priority():
+    app = App("crm", tenant="org_id")
+
+    @app.task(name="remind")
+    async def remind() -> None: ...
+
+    @app.task(priority=9)
+    async def sign_up(org_id: int) -> None:
+        await remind.aput_schedule("ann", Every(HOUR))
+
+    async with VirtualCluster() as cluster, app.running():
+        await (await sign_up.aenqueue(7)).result()
+        assert await placing(cluster.client(), "remind") == [("7", 5, "")]
+
+
 async def test_node_passes_the_tenant_on_for_a_worker_that_does_not():
     async with VirtualCluster() as cluster:
         client = cluster.client()
@@ -415,6 +430,8 @@ async def test_sensitive_argument_becomes_neither_a_tenant_nor_a_child_s_key():
     async with VirtualCluster() as cluster, app.running():
         with pytest.raises(TypeError, match="cannot be the tenant"):
             await task.with_options(tenant=email).aenqueue(email)
+        with pytest.raises(InvalidRequest, match="cannot be the tenant"):
+            await cluster.client().enqueue_task("greet", {"email": email}, tenant=email)
         await task.with_options(partition_key=email).aenqueue(email)
         leak = await task.aenqueue(email, leaks=True)
         await cluster.run_until_idle()

@@ -32,6 +32,8 @@ OPTIONS = {
     "queue": {"queue": "billing"},
     "priority": {"priority": 9},
     "partition_key": {"partition_key": "acme"},
+    "tenant": {"tenant": "order.customer"},
+    "derived": {"tenant": "region", "idempotency_key": "once"},
     "retry": {"retry": Retry(max_attempts=1, initial=SECOND)},
     "timeout_ms": {"timeout": 5 * SECOND},
     "schedule": {"schedule": After(90 * SECOND)},
@@ -109,6 +111,7 @@ def stored(nodes, job_id):
     job = state.job(int(job_id))
     (execution,) = state.executions_of(job)
     fields = ("queue", "priority", "partition_key", "retry", "timeout_ms", "options", "payload")
+    fields += ("tenant",)
     key = state.key_of(job)
     rule = key and (key.name, key.window_ms, key.fingerprint)
     return [getattr(job, name) for name in fields], rule, execution.due_ms - job.created_ms

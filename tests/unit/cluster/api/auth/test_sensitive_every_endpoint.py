@@ -86,6 +86,8 @@ OPTIONS = {
 }
 """The values with which each option names the argument or repeats it."""
 IN_DECORATORS = "sensitive|per|args"
+REFUSED_IF_SENSITIVE = "tenant|inherited"
+"""See `test_tenants.py`."""
 NAMES_OF_CODE = "name|aliases|task|queue|requires|pin|on_end|revision"
 WITHOUT_TEXT = (
     "((soft_|cleanup_)?timeout|expires_after|deadline)(_ms)?|expires_at|delay|run_at|schedule|wait"
@@ -100,7 +102,7 @@ def test_every_option_is_covered_or_cannot_have_an_argument():
     for function in (app.task, app.batch, pay.with_options):
         parameters = inspect.signature(function).parameters.values()
         names.update(each.name for each in parameters if each.kind is each.KEYWORD_ONLY)
-    others = "|".join([IN_DECORATORS, NAMES_OF_CODE, WITHOUT_TEXT])
+    others = "|".join([IN_DECORATORS, REFUSED_IF_SENSITIVE, NAMES_OF_CODE, WITHOUT_TEXT])
     assert {name for name in names if not re.fullmatch(others, name)} == OPTIONS.keys()
     methods = inspect.getmembers(Limit, inspect.isfunction)
     chained = {n for n, f in methods if n[0] != "_" and f.__annotations__["return"] == "Limit"}
