@@ -107,6 +107,8 @@ class Wait(Answer, frozen=True, kw_only=True):
     """Set for the sleep of an acquisition: those of its limits that the caller may see."""
     title: str = ""
     """What it waits for in words, if `name` or `message` is an internal one."""
+    since_at: str | None = None
+    """When it began; None for a snooze. It names this wait in `If-Match`."""
 
 
 class ExecutionView(Answer, frozen=True):

@@ -101,6 +101,7 @@ TIERS = {
         *_in("integration/outbox", "outbox_adapters"),
         *_in("integration/transactions", "transaction_libraries"),
         *_in("integration/ui", "durable_page"),
+        *_of("integration/ui/test_every_action.py", "common_action"),
     ),
     "release": (
         *("hosts/", "integration/", "simulation/", "windows/"),

@@ -95,7 +95,12 @@ def run_bulk(
         click.confirm(f"{verb} {preview.changed} executions{where}?", abort=True, err=True)
     started = cli.call(
         lambda client: client.start_bulk(
-            action, to_queue=to_queue, expected=preview.matched, **options, **filters
+            action,
+            to_queue=to_queue,
+            expected=preview.matched,
+            counted_at=preview.counted_at,
+            **options,
+            **filters,
         )
     )
     if "no_wait" in flags:

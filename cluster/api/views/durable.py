@@ -267,6 +267,7 @@ def waits_of(caller: Caller, execution: Execution) -> list[messages.Wait] | None
             child_id=_child_id(_as_shown(caller, table, one)),
             limits=_limits_of(caller, one),
             title=wait_in_words(one.name, KIND_NAMES[one.kind], one.message),
+            since_at=render_timestamp(one.created_ms),
         )
         for one in heapq.nsmallest(MAX_WAITS_SHOWN, pending, key=_deadline_ms)
         # This wait is the worker's own: it only starts a slow replay in time for a deadline.

@@ -36,13 +36,20 @@ async def if_match(
     subject: str,
     version: Callable[[], str | None],
     propose: Callable[[], Awaitable[T]],
+    *,
+    is_repeat: Callable[[], bool] = lambda: False,
 ) -> T:
-    """Propose unless the request's `If-Match` names another version. None is a missing subject."""
+    """Propose unless the request's `If-Match` names another version. None is a missing subject.
+
+    A write without a receipt passes `is_repeat`.
+    """
     condition = parse_if_match(call.request)
     if condition is None:
         return await propose()
 
     def holds() -> bool:
+        if is_repeat():
+            return True
         current = version()
         return current is not None and (condition.tags is None or current in condition.tags)
 

@@ -275,11 +275,11 @@ export function newId() {
 
 /**
  * The condition of a write that must find what the user saw. The node responds with 412 otherwise.
- * @param {string | number | undefined} version A leader of release 0.24 gives none for a limit.
+ * @param {string | number | null | undefined} version Without one, there is no condition.
  * @returns {Record<string, string>}
  */
 export function ifMatch(version) {
-  return version === undefined ? {} : { "If-Match": `"${version}"` };
+  return version == null ? {} : { "If-Match": `"${version}"` };
 }
 
 /**

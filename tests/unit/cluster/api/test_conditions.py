@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 
 from support.auth_nodes import ADMIN, AuthNodes
 from support.raft_harness import virtual
+
+RACES = itertools.count()
 
 
 class Cluster(AuthNodes):
@@ -20,9 +23,10 @@ class Cluster(AuthNodes):
 
     async def race(self, method, target, bodies, **headers):
         """Send requests at once, and return the body of the only one that is accepted."""
+        race = next(RACES)
 
         def send(number):
-            request_id = f"{target}{headers}{number}"
+            request_id = f"{race}-{number}"
             body = bodies[number]
             return self.ask(ADMIN, method, target, body, timeball_request_id=request_id, **headers)
 
@@ -146,3 +150,29 @@ async def test_bulk_action_is_bounded_by_the_time_of_its_preview():
         started = await cluster.admin("POST", "/v1/bulk", selection | {"counted_at": counted_at})
         ended = await cluster.admin("GET", f"/v1/bulk/{started['bulk_id']}?wait_ms=5000")
         assert (ended["state"], ended["changed"]) == ("finished", 1)
+
+
+@virtual
+async def test_message_or_end_of_a_sleep_reaches_only_the_wait_that_it_names():
+    cluster = await Cluster().start()
+    run = (await cluster.admin("POST", "/v1/jobs", {}))["execution_id"]
+
+    async def wait(name, **checkpoint):
+        [lease] = await cluster.claim()
+        await cluster.report("checkpoint", lease, name=name, **checkpoint)
+        await cluster.report("suspend", lease, waiting_for=[name])
+        [shown] = (await cluster.admin("GET", f"/v1/executions/{run}"))["waiting_for"]
+        await asyncio.sleep(1)
+        return f'"{shown["since_at"]}"'
+
+    first = await wait("stage 1", kind="receive", message="ok")
+    approvals = [{"execution_id": run, "name": "ok", "message_id": by} for by in "abc"]
+    await cluster.race("POST", "/v1/messages", approvals[:2], if_match=first)
+    second = await wait("stage 2", kind="receive", message="ok")
+    for path in ("/v1/messages", "/v1/requests"):
+        assert (await cluster.ask(ADMIN, "POST", path, approvals[2], if_match=first)).status == 412
+    await cluster.admin("POST", "/v1/messages", approvals[2], if_match=second)
+    nap = await wait("nap", kind="sleep", delay_ms=3_600_000)
+    end = f"/v1/executions/{run}/end-sleep"
+    assert (await cluster.ask(ADMIN, "POST", end, {"name": "nap"}, if_match=first)).status == 412
+    await cluster.race("POST", end, [{"name": "nap"}] * 2, if_match=nap)

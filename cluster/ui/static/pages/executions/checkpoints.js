@@ -104,7 +104,7 @@ function checkpointTable(execution, checkpoints) {
       one.kind === "sleep" &&
       !one.limits &&
       one.status === "pending" &&
-      endSleepButton(execution, one.name),
+      endSleepButton(execution, [{ name: one.name, since_at: one.created_at }], one.name),
     replayable &&
       dialogButton("Retry from", one.title ?? "", () => replayFromDialog(id, one.name, one.title)),
     parked &&

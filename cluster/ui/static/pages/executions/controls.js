@@ -1,8 +1,8 @@
 /** The buttons on an execution's page, and the dialogs that retry, continue or cancel its job. */
 
-import { actionButton, dialogButton, formDialog } from "../../components/actions.js";
+import { actionButton, caveat, dialogButton, formDialog } from "../../components/actions.js";
 import { checkbox, field } from "../../components/forms.js";
-import { path, send } from "../../lib/api.js";
+import { ifMatch, path, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { href, navigate } from "../../lib/router.js";
 import { can, canSteer } from "../../lib/session.js";
@@ -42,13 +42,14 @@ export function executionControls(execution, job) {
     const possible = canSteer(queue) && job && !execution.cancel_requested;
     const version = execution.pinned_to;
     const waits = execution.waiting_for ?? [];
+    const sleeps = waits.filter(({ kind, limits }) => kind === "sleep" && !limits);
     const durable = waits.length > 0 || stored > 0 || Boolean(execution.unread_messages);
     return [
       can("submit", queue) &&
         durable &&
         dialogButton("Send message", "", () => sendDialog(id, waits)),
       can("submit", queue) && durable && dialogButton("Ask", "", () => askDialog(id, waits)),
-      waits.some(({ kind, limits }) => kind === "sleep" && !limits) && endSleepButton(execution),
+      sleeps.length > 0 && endSleepButton(execution, sleeps),
       possible && runNowButton(execution),
       possible && rescheduleButton(execution, job),
       possible && pauseButton(execution),
@@ -166,21 +167,24 @@ export function continueDialog({ execution_id: id, pinned_to }, name, shown = na
 
 /**
  * @param {Api.ExecutionView} execution
- * @param {string} [name] Without it, all sleeps end.
+ * @param {Pick<Api.Wait, "name" | "since_at">[]} sleeps Only these end, and none that begins later.
  */
-export function endSleepButton({ execution_id: id, queue }, name) {
-  async function submit() {
-    await send("POST", path`v1/executions/${id}/end-sleep`, { name });
-    return "Ended the sleep.";
+export function endSleepButton({ execution_id: id, queue }, sleeps, subject = "") {
+  function dialog() {
+    const left = new Set(sleeps);
+    async function submit() {
+      for (const sleep of left) {
+        const target = path`v1/executions/${id}/end-sleep`;
+        await send("POST", target, { name: sleep.name }, ifMatch(sleep.since_at));
+        left.delete(sleep);
+      }
+      return sleeps.length > 1 ? "Ended the sleeps." : "Ended the sleep.";
+    }
+    const title = `End sleep ${sleeps.map((one) => one.name).join(", ")} now?`;
+    const content = html`<p>The task continues as if the time had passed. This cannot be undone.</p>`;
+    return formDialog({ title, confirm: "End now", submit }, content);
   }
-  const title = name ? `End sleep ${name} now?` : "End every sleep of this execution now?";
-  const content = html`<p>The task continues as if the time had passed. This cannot be undone.</p>`;
-  return (
-    can("operate", queue) &&
-    dialogButton("End sleep", name ?? "", () =>
-      formDialog({ title, confirm: "End now", submit }, content),
-    )
-  );
+  return can("operate", queue) && dialogButton("End sleep", subject, dialog);
 }
 
 /** @param {Api.ExecutionView} execution */
@@ -188,7 +192,8 @@ function pauseButton({ execution_id: id, paused }) {
   return actionButton(paused ? "Resume" : "Pause", "", async () => {
     /** @type {Api.PauseChanged} */
     const { status } = await send("POST", path`v1/executions/${id}/${paused ? "resume" : "pause"}`);
-    if (status === "finished") return "It had already ended.";
+    if (status === "finished") return caveat("It had already ended.");
+    if (status === "unchanged") return caveat(`It was already ${paused ? "resumed" : "paused"}.`);
     return paused ? "Resumed." : "Paused.";
   });
 }
@@ -200,8 +205,8 @@ function pauseButton({ execution_id: id, paused }) {
 function skipCleanupDialog(id, { job_id, timetable }) {
   async function submit() {
     const target = timetable ? path`v1/executions/${id}/cancel` : path`v1/jobs/${job_id}/cancel`;
-    await send("POST", target, { force: true });
-    return "Skipped the clean-up.";
+    const { status } = await send("POST", target, { force: true });
+    return status === "finished" ? caveat("It had already ended.") : "Skipped the clean-up.";
   }
   return formDialog(
     { title: `Skip the clean-up of ${id}?`, confirm: "Skip", danger: true, submit },
@@ -214,7 +219,7 @@ function cancelChildrenDialog(id) {
   async function submit() {
     /** @type {Api.JobCancelled} */
     const { children = 0 } = await send("POST", path`v1/jobs/${id}/cancel`, { children: true });
-    return children ? `Children cancelled: ${children}.` : "It has no unfinished children.";
+    return children ? `Children cancelled: ${children}.` : caveat("It has no unfinished children.");
   }
   return formDialog(
     {
@@ -233,7 +238,9 @@ export function cancelDialog({ job_id: id, timetable, tags }) {
     /** @type {Api.JobCancelled} */
     const { status, cleans_up } = await send("POST", path`v1/jobs/${id}/cancel`);
     const requested = cleans_up ? "It cleans up first." : "Its worker was asked to stop.";
-    return { cancelled: "Cancelled.", requested, finished: "It had already finished." }[status];
+    return { cancelled: "Cancelled.", requested, finished: caveat("It had already finished.") }[
+      status
+    ];
   }
   const what = timetable ? `schedule ${timetable.name ?? id}` : `job ${id}`;
   return formDialog(

@@ -1,12 +1,13 @@
 /** Cancels, hurries or reschedules one execution. Its schedule and other runs stay as they are. */
 
-import { actionButton, dialogButton, formDialog } from "../../components/actions.js";
+import { actionButton, caveat, dialogButton, formDialog } from "../../components/actions.js";
 import { field } from "../../components/forms.js";
-import { get, path, send } from "../../lib/api.js";
+import { get, ifMatch, path, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { href, replacePage } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { dateTime, fromInput, now, toInput, toMs, zoneName } from "../../lib/time.js";
+import { seenJob } from "../schedules/seen.js";
 
 /** The cluster does not know how a worker runs a task, so this covers each way. */
 export const HOW_TASKS_STOP = html`An async task stops at once, and a task's own process is killed.${" "}
@@ -56,9 +57,9 @@ export function runNowButton(execution) {
   if (!isDelayed || paused || !isAllowed) return null;
   return actionButton("Run now", "", async () => {
     /** @type {Api.ExecutionDue} */
-    const { execution_id: newId } = await send("POST", path`v1/executions/${id}/run-now`);
+    const { execution_id: newId, status } = await send("POST", path`v1/executions/${id}/run-now`);
     replacePage(href("executions", newId));
-    return "It is due now.";
+    return status === "changed" ? "It is due now." : caveat("It was due already.");
   });
 }
 
@@ -67,8 +68,18 @@ export function runNowButton(execution) {
  * @param {Api.JobView} job
  */
 export function rescheduleButton(execution, job) {
-  const { queue, origin, attempts, due_at, nominal_at, waiting_for } = execution;
+  const { queue, origin, attempts } = execution;
   if (origin || attempts.length || !isWaiting(execution) || !can("submit", queue)) return null;
+  return dialogButton("Reschedule", "", () => rescheduleDialog(job, execution));
+}
+
+/**
+ * @param {Api.JobView} job
+ * @param {Api.ExecutionView} execution
+ * @returns {import("../../lib/html.js").View}
+ */
+function rescheduleDialog(job, execution) {
+  const { due_at, nominal_at, waiting_for } = execution;
   /** @param {Record<string, string>} values */
   async function submit(values) {
     const time = fromInput(values.time);
@@ -76,22 +87,17 @@ export function rescheduleButton(execution, job) {
       throw new Error(`It expires at ${dateTime(job.expires_at)}: choose an earlier time.`);
     // An expiry counts from the new time, so a time in the past could end the job.
     const schedule = toMs(time) > now() ? { type: "at", time } : { type: "after", delay_ms: 0 };
-    await send("PATCH", path`v1/jobs/${job.job_id}`, { schedule });
+    await send("PATCH", path`v1/jobs/${job.job_id}`, { schedule }, ifMatch(job.version));
     /** @type {Api.ExecutionList} */
     const { executions } = await get("v1/executions", { job: job.job_id, consistency: "strong" });
     if (executions.length) replacePage(href("executions", executions[0].execution_id));
     return "Rescheduled.";
   }
   const attributes = { type: "datetime-local", step: 1, required: true };
-  return dialogButton("Reschedule", "", () =>
-    formDialog(
-      { title: `Reschedule job ${job.job_id}`, confirm: "Reschedule job", submit },
-      field(
-        `New time (${zoneName()})`,
-        "time",
-        toInput(waiting_for ? nominal_at : due_at),
-        attributes,
-      ),
-    ),
+  const seen = seenJob(job, (current) => rescheduleDialog(current, execution));
+  const time = toInput(waiting_for ? nominal_at : due_at);
+  return formDialog(
+    { title: `Reschedule job ${job.job_id}`, confirm: "Reschedule job", submit, seen },
+    field(`New time (${zoneName()})`, "time", time, attributes),
   );
 }

@@ -4,7 +4,7 @@ import { caveat, formDialog } from "../../components/actions.js";
 import { InputError } from "../../components/form-problems.js";
 import { field, jsonField } from "../../components/forms.js";
 import { notice } from "../../components/layout.js";
-import { get, messageOf, path, postQuery, send } from "../../lib/api.js";
+import { get, messageOf, newId, path, postQuery, send } from "../../lib/api.js";
 import { batchLimits, plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { isObject, parseVerbatim, toJson } from "../../lib/json.js";
@@ -12,7 +12,6 @@ import { usePoll } from "../../lib/polling.js";
 import { href, navigate } from "../../lib/router.js";
 import { now } from "../../lib/time.js";
 import { useEffect, useState } from "../../vendor/preact-hooks.js";
-import { newMessageId } from "../executions/messages.js";
 import { OWNER_TAG } from "../schedules/controls.js";
 import { djangoCall, MASK, maskedArguments, sensitiveNames } from "./arguments.js";
 import { argumentFields, declarationFor, declarationsOf, enteredArguments } from "./schema-form.js";
@@ -268,7 +267,7 @@ function createdReport({ status, merged, job_id: id }) {
 }
 
 export function runTaskDialog() {
-  const messageId = newMessageId();
+  const messageId = newId();
   /** @param {Record<string, string>} values */
   async function sendOrStart(values) {
     const { key: idempotency_key, message: name, message_value: value } = values;
