@@ -42,6 +42,8 @@ class Record:
     repeats: int | None = None
     """None, like `internal_errors`, from the library: its client retries without counting."""
     internal_errors: int | None = None
+    handshakes_ms: tuple[float, ...] = ()
+    """How long each TLS connection took to open, if a request had to wait for that."""
 
 
 class SubmitterRecord(Record):

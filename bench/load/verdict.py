@@ -85,6 +85,10 @@ def _why(figures: Figures, observed: Observed) -> str:
         causes += [f'node {one.node} reports "{one.text}"' for one in observed.overloads[:1]]
     if observed.terms:
         causes.append("the leader was killed" if observed.kills else "the leader changed")
+    records = (*observed.workers, *observed.submitters)
+    handshakes_ms = [each for record in records for each in record.handshakes_ms]
+    if slow := [each for each in handshakes_ms if each >= ON_TIME_MS]:
+        causes.append(f"TLS handshakes were slow ({len(slow):,} took up to {max(slow):,.0f} ms)")
     # A stall is usually the symptom of one of the causes above, so it is the last resort.
     if not causes and (stall["max"] or 0) >= ON_TIME_MS:
         causes.append(f"node {stall['node']} stalled for {stall['max']:,.0f} ms")

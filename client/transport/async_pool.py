@@ -68,13 +68,14 @@ class AsyncPool:
             if connection.address == failed.address:
                 connection.close()
 
-    async def connect(self, url: str, until_s: float) -> Connection:
-        """Open a connection, by this loop time. Raises OSError."""
+    async def connect(self, url: str, until_s: float, tls_until_s: float) -> Connection:
+        """Open a connection: TCP by the first loop time, and TLS by the second. Raises OSError."""
         self._endpoints.prefetch()
         endpoint = self._endpoints[url]
         found = await _names.resolve(endpoint.host, endpoint.port, until_s - self.loop.time())
         try:
-            return await self._connect(url, self._endpoints.in_order(url, found), until_s)
+            addresses = self._endpoints.in_order(url, found)
+            return await self._connect(url, addresses, until_s, tls_until_s)
         except OSError:
             # The node may have moved to another address, so its name is looked up again.
             _names.expire(endpoint.host, endpoint.port)
@@ -94,12 +95,13 @@ class AsyncPool:
             await anext(self._lifetime)
 
     async def _connect(
-        self, url: str, addresses: list[_names.AddressInfo], until_s: float
+        self, url: str, addresses: list[_names.AddressInfo], until_s: float, tls_until_s: float
     ) -> Connection:
         await self._begin_lifetime()
         endpoint = self._endpoints[url]
         tls = self._endpoints.trust.context() if endpoint.tls else None
-        async with asyncio.timeout_at(min(until_s, self.loop.time() + CONNECT_TIMEOUT_MS / 1_000)):
+        latest_s = self.loop.time() + CONNECT_TIMEOUT_MS / 1_000
+        async with asyncio.timeout_at(min(until_s, latest_s)) as limit:
             sock = await start_connection(
                 addresses, happy_eyeballs_delay=NEXT_ADDRESS_S, socket_factory=self._open_socket
             )
@@ -110,6 +112,8 @@ class AsyncPool:
                 sock.close()
                 raise
             try:
+                if not limit.expired():
+                    limit.reschedule(min(tls_until_s, latest_s))
                 await self.loop.create_connection(
                     lambda: connection,
                     sock=sock,

@@ -59,7 +59,7 @@ class Pool(Protocol[C]):
     def take(self, url: str) -> C | None: ...
     def put(self, url: str, connection: C) -> None: ...
     def avoid(self, url: str, failed: C) -> None: ...
-    async def connect(self, url: str, until_s: float) -> C: ...
+    async def connect(self, url: str, until_s: float, tls_until_s: float) -> C: ...
     async def adopt(self, sock: socket.socket) -> C: ...
 
 
@@ -273,23 +273,25 @@ class HttpTransport:
             # Another request may have finished during the wait, which saves a handshake.
             freed = self._take(pool, url) if may_reuse else None
             began_s = pool.now_s()
-            connection = freed or await self._connect(pool, url, ticket.until_s)
+            connection = freed or await self._connect(pool, ticket)
             queue.record(ticket, connection, pool.now_s)
             was_slow = pool.now_s() - began_s > CONNECT_TIMEOUT_MS / 1_000
-            if was_slow and not isinstance(connection, NoReply):
-                # The name lookup was slow. With only the rest of its time, a long poll would time
-                # out just before its response.
+            # After a slow name lookup, a long poll would time out just before its response.
+            if ticket.send.handshake_ms or (was_slow and not isinstance(connection, NoReply)):
                 ticket.restart(pool.now_s())
             return connection
         finally:
             queue.leave(ticket)
 
-    async def _connect(self, pool: Pool[C], url: str, until_s: float) -> C | NoReply:
+    async def _connect(self, pool: Pool[C], ticket: Ticket) -> C | NoReply:
         if self._closed:
             raise closed_error()
         try:
             if self._links is None:
-                connection = await pool.connect(url, until_s)
+                send = ticket.send
+                longer_s = min(ticket.turn_s + send.handshake_ms / 1_000, ticket.deadline_s)
+                tls_until_s = max(ticket.until_s, longer_s)
+                connection = await pool.connect(send.url, ticket.until_s, tls_until_s)
             else:
                 connection = await pool.adopt(self._links.get().connect())
         except OSError as error:

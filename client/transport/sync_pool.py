@@ -188,11 +188,13 @@ class SyncPool:
         self._endpoints.avoid(url, failed.address)
         self._close_idle(failed.address)
 
-    async def connect(self, url: str, until_s: float) -> SyncConnection:
+    async def connect(self, url: str, until_s: float, tls_until_s: float) -> SyncConnection:
         """Connect to the first address of the host that works. Raises OSError."""
         self._endpoints.prefetch()  # for all nodes, so that a slow resolver delays no failover
         endpoint = self._endpoints[url]
         tls = self._endpoints.trust.context() if endpoint.tls else None
+        if tls is not None:  # the socket has one timeout for both steps
+            until_s = tls_until_s
         left_s = until_s - self.now_s()
         found = _names.resolve_blocking(endpoint.host, endpoint.port, left_s, _wait_for_lookup)
         ordered = self._endpoints.in_order(url, found)  # those that have failed come last

@@ -1,18 +1,20 @@
-"""Gives new TLS connections a bounded share of the event loop.
+"""Begins new TLS connections in other threads, so that they and requests do not delay each other.
 
 The reply to a client's first message takes most of a handshake's time: a key exchange and a
-signature. A thousand of them in one loop iteration would outlast the election timeout.
+signature, from 0.3 to 5 ms. OpenSSL computes them without the interpreter's lock.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from time import perf_counter
+from concurrent.futures import ThreadPoolExecutor
+from ssl import SSLObject
 
-MIN_SLICE_S = 0.002
-MAX_SLICE_S = 0.010
-"""Handshakes get as much of an iteration as all other work has taken, within these bounds."""
+THREADS = 2
+
+Begin = Callable[[], SSLObject]
+Resume = Callable[[SSLObject | Exception], None]
 
 
 class HandshakeQueue:
@@ -23,34 +25,32 @@ class HandshakeQueue:
     """
 
     def __init__(self) -> None:
-        self._waiting: dict[Callable[[], None], None] = {}
-        self._is_scheduled = False
+        self._waiting: dict[Begin, Resume] = {}
+        self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="handshake")
 
-    def add(self, begin: Callable[[], None]) -> None:
-        """Call `begin` in its turn."""
-        self._waiting[begin] = None
-        self._schedule()
+    def add(self, begin: Begin, resume: Resume) -> None:
+        """Call `begin` in a thread, and then `resume` in the loop with its result or its error."""
+        self._waiting[begin] = resume
+        self._threads.submit(self._begin_newest, asyncio.get_running_loop())
 
-    def discard(self, begin: Callable[[], None]) -> None:
+    def discard(self, begin: Begin) -> None:
         """Forget the handshake of a client that has disconnected."""
         # Callers pass a bound method, which equals the one that they have added.
         self._waiting.pop(begin, None)
 
-    def _schedule(self) -> None:
-        if self._waiting and not self._is_scheduled:
-            self._is_scheduled = True
-            asyncio.get_running_loop().call_soon(self._run_slice, perf_counter())
+    def close(self) -> None:
+        """End the threads, without waiting for them."""
+        self._threads.shutdown(wait=False, cancel_futures=True)
 
-    def _run_slice(self, scheduled_s: float) -> None:
-        now_s = perf_counter()
-        # The time since the slice was scheduled is what the loop's other work has taken.
-        ends_s = now_s + min(max(now_s - scheduled_s, MIN_SLICE_S), MAX_SLICE_S)
+    def _begin_newest(self, loop: asyncio.AbstractEventLoop) -> None:
+        # The thread takes the next one itself. A busy loop would hand out few in each iteration.
         try:
-            while self._waiting and now_s < ends_s:
-                begin, _ = self._waiting.popitem()
-                begin()
-                now_s = perf_counter()
-        finally:
-            # This also runs if `begin` raises, or no handshake would ever begin again.
-            self._is_scheduled = False
-            self._schedule()
+            begin, resume = self._waiting.popitem()
+        except KeyError:  # one was discarded
+            return
+        outcome: SSLObject | Exception
+        try:
+            outcome = begin()
+        except Exception as error:  # noqa: BLE001 — `resume` handles it
+            outcome = error.with_traceback(None)  # or it would be in a cycle with this frame
+        loop.call_soon_threadsafe(resume, outcome)

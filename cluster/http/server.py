@@ -173,6 +173,7 @@ class HttpServer(ConnectionOwner):
                 _log.warning(
                     "%d HTTP connections did not close during shutdown", len(self._connections)
                 )
+        self._handshakes.close()
 
     # --- called by connections ---------------------------------------------------------------
 

@@ -54,7 +54,7 @@ class Pipe(asyncio.Transport):
 async def client_of(node: Node, requests: list[bytes] | None = None) -> AsyncIterator[Client]:
     """Yield a client with its usual transport. `requests` gets all that it sends."""
 
-    async def connect(_pool: AsyncPool, _url: str, _until_s: float) -> Connection:
+    async def connect(_pool: AsyncPool, _url: str, *_until_s: float) -> Connection:
         theirs = NodeConnection(node.http)
 
         def receive(data: bytes) -> None:

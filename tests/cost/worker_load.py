@@ -52,7 +52,7 @@ class ScriptedLeader:
         self._claims: deque[tuple[Connection, dict[str, Any]]] = deque()
         self._reports: deque[Connection] = deque()
 
-    async def connect(self, _url: str, _until_s: float) -> Connection:
+    async def connect(self, _url: str, *_until_s: float) -> Connection:
         """Replaces `AsyncPool.connect`."""
         line: Any = SimpleNamespace(
             write=lambda request: self._receive(connection, request),

@@ -35,6 +35,8 @@ from timeball.cluster.runtime.resources import raise_open_files_limit
 # Without `share=1`, the first claim in line would take all the jobs that it can.
 _PREFERENCES = b"Prefer: lease=reserved, share=1, apps=%b\r\n" % APP.encode()
 _GATHER_S = 0.002
+_CONNECTIONS = 2 * FEW_OPEN_CLAIMS
+"""How many are opened for each imitation before the load."""
 _COMMIT_S = 0.007
 """What a real worker would measure as the time of a commit."""
 
@@ -198,15 +200,21 @@ async def work(plan: Plan, number: int, control: Control) -> None:
     raise_open_files_limit()
     leaders = Leaders(plan.urls)
     log = WorkerRecord()
-    lines: list[LeaderConnection] = []
+    places = range(number, plan.fleet.workers, plan.workers)
+    lines = [LeaderConnection(leaders) for _ in range(_CONNECTIONS * len(places))]
+    unused = list(lines)
 
     def connect() -> LeaderConnection:
+        if unused:
+            return unused.pop()
         lines.append(LeaderConnection(leaders))
         return lines[-1]
 
-    places = range(number, plan.fleet.workers, plan.workers)
     workers = [FleetWorker(plan, f"{plan.name}-w{place}", log, connect) for place in places]
     async with watching(lines):
+        # Real workers connect at different times, and each on a CPU of its own.
+        for line in lines:
+            await line.connect()
         await control.ready()
         for worker in workers:
             worker.claim()

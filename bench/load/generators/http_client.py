@@ -260,6 +260,8 @@ class LeaderConnection:
         """Requests retried because their outcome was unknown or there was no leader."""
         self.internal_errors = 0
         """Number of those retries that were caused by an internal server error."""
+        self.handshakes_ms: list[float] = []
+        """See `Record`."""
 
     def post(self, path: bytes, body: bytes, then: Then, extra: bytes = b"") -> None:
         """Retry until a node handles the request. The response may be an overload (`BUSY`)."""
@@ -273,7 +275,10 @@ class LeaderConnection:
         while self._connection is None or self._connection.closed:
             self._address = await self._leaders.find()
             try:
+                began_s = self._loop.time()
                 self._connection = await Connection.open(self._address)
+                if self._address.tls and self._then is not None:
+                    self.handshakes_ms.append((self._loop.time() - began_s) * 1_000)
             except OSError:
                 await self._reconnect()
 
@@ -358,6 +363,7 @@ async def watching(lines: Sequence[LeaderConnection]) -> AsyncIterator[None]:
 
 
 def count_retries(record: Record, lines: Sequence[LeaderConnection]) -> None:
-    """Add the retries of these connections to a generator's record."""
+    """Add the retries and handshakes of these connections to a generator's record."""
     record.repeats = sum(line.repeats for line in lines)
     record.internal_errors = sum(line.internal_errors for line in lines)
+    record.handshakes_ms = tuple(each for line in lines for each in line.handshakes_ms)

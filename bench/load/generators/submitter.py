@@ -192,7 +192,8 @@ async def submit(plan: Plan, number: int, control: Control) -> None:
     lines = [LeaderConnection(leaders) for _ in range(plan.submitter_connections)]
     async with watching(lines):
         # Preloaded mode uses only these connections. Any other opens with its first request.
-        for line in lines[:PRELOADING]:
+        # A fleet has hundreds, whose handshakes would count as lag.
+        for line in lines[:PRELOADING] if plan.fleet is None else lines:
             await line.connect()
         start_ms = await control.ready()
         loop = asyncio.get_running_loop()

@@ -47,6 +47,7 @@ def run(rate=10_000, capacity=5_000, cores=(1, 1), loop=(0.1, 0), core="interpre
     observed = {
         **{"plan": SimpleNamespace(rate=rate, total=int(rate)), "start_ms": 0},
         **{"window_ms": (0, 1_000), "kills": [], "terms": 0, "overloads": []},
+        **{"workers": [], "submitters": []},
         "began": SimpleNamespace(nodes=other.pop("nodes", "a"), loops={"node a": CpuTime(0, 0)}),
         "ended": SimpleNamespace(loops={"node a": CpuTime(*loop)}),
         **{"metrics_before": syncs(0, 1, 5.0), "metrics_after": syncs(100, 1, 5.1)},
@@ -65,6 +66,10 @@ def run(rate=10_000, capacity=5_000, cores=(1, 1), loop=(0.1, 0), core="interpre
         ({"metrics_after": syncs(99, 2, 5.4)}, "the disk stalled (a sync took at least 250 ms)"),
         ({"cores": (2, 0.2), "nodes": ""}, f"because {FULL}"),
         ({"terms": 1}, "because the leader changed"),
+        (
+            {"workers": [SimpleNamespace(handshakes_ms=(3, 400, 2_000))]},
+            "because TLS handshakes were slow (2 took up to 2,000 ms)",
+        ),
         ({"stall_ms": 700}, "because node a stalled for 700 ms"),
         ({"nodes": "", "overloads": [NodeProblem("b", "overload", "warning", "x")]}, 'reports "x"'),
         ({"nodes": ""}, "the nodes' CPU time is not measured with --urls"),
