@@ -50,7 +50,12 @@ from timeball.cluster.state.schema.definitions import (
     Window,
 )
 from timeball.cluster.state.schema.erasures import ErasedItem
-from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SERVED_LEVEL, SUPPORTED_LEVEL
+from timeball.cluster.state.schema.feature_levels import (
+    FIRST_LEVEL,
+    SERVED_LEVEL,
+    SUPPORTED_LEVEL,
+    TENANTS,
+)
 from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
 from timeball.cluster.state.schema.operations import (
     INSTRUCTIONS,
@@ -1244,6 +1249,7 @@ class Recorder:
             expires_after_ms=rng.choice([-1, -1, 0, 7_000]),
             options=rng.choice([None] * 8 + OPTIONS),
             task=rng.choice([None] * 6 + ["", "send"]),
+            tenant=self.tenant() or None,
         )
 
     def job(self) -> NewJob:
@@ -1267,7 +1273,12 @@ class Recorder:
             fingerprint=rng.choice([b"f", b"g"]),
             options=rng.choice([None, None, *OPTIONS]),
             key_rule=rng.choice([None, None, *KEY_RULES]),
+            tenant=self.tenant(),
         )
+
+    def tenant(self) -> str:
+        has_tenants = self.machine.level >= TENANTS
+        return ("", "org-1", "é")[len(self.entries) % 3] if has_tenants else ""
 
     def notification_operation(self) -> AnyOperation:
         rng, name = self.rng, self.rng.choice(["n0", "n1", "n2"])

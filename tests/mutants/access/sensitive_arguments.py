@@ -78,10 +78,26 @@ RULES = (
     Mutant(
         "limit-key-shows-parents-secret",
         "A task's sensitive argument is not sent as the key of its child's limit.",
-        "client/hooks/enqueue.py::_check_limits",
+        "client/hooks/enqueue.py::_check_shown",
         "masker=masker",
         "masker=None",
         ["test_child_cannot_have_its_parents_sensitive_argument_as_a_key"],
+    ),
+    Mutant(
+        "sensitive-argument-is-the-tenant",
+        "A task cannot name a sensitive argument as its tenant.",
+        "client/tasks/tenants.py::refuse_sensitive",
+        "argument.name in sensitive",
+        "False",
+        ["test_sensitive_argument_becomes_neither_a_tenant_nor_a_child_s_key"],
+    ),
+    Mutant(
+        "inherited-key-shows-parents-secret",
+        "A partition key that repeats a sensitive argument is passed on only as a digest.",
+        "client/api/inheritance.py::inherited_values",
+        "masker.is_repeated_in(key)",
+        "False",
+        ["test_sensitive_argument_becomes_neither_a_tenant_nor_a_child_s_key"],
     ),
     Mutant(
         "dry-replay-reads-without-audit",
