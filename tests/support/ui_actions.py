@@ -39,7 +39,7 @@ class Scene:
 
     async def executions(self):
         page = await self.get(f"history/executions?queue={self.name}&state=any&limit=100")
-        return page["executions"]
+        return [one for one in page["executions"] if one.get("origin") != "timetable"]
 
     def payload(self, **args):
         return {"task": self.name, "args": args}
@@ -152,6 +152,10 @@ class Scene:
         await self.queue()
         await self.post(f"queues/{self.name}/pause")
 
+    async def draining_queue(self):
+        await self.queue()
+        await self.post(f"queues/{self.name}/drain")
+
     async def overridden_queue(self):
         declared = {"name": self.name, "max_concurrency": 2}
         await self.post("queues", app=self.name, queues=[declared])
@@ -222,7 +226,7 @@ class Action(NamedTuple):
     """What it says if someone else has just done the same. Default: the same."""
     fill: dict[str, str] = {}  # noqa: RUF012
     adds: int = 0
-    """How many executions it creates."""
+    """How many executions it creates, besides those that a schedule plans."""
     lost: str = ""
     """What it says if its response is lost. Default: the same."""
     seems_running: bool = False
@@ -245,6 +249,8 @@ ACTIONS = (
     Action("queues/controls: Pause", S.queue, QUEUE, "Pause queue {n}", "{n} is paused.", CONFLICT),
     Action("queues/controls: Resume", S.paused_queue, QUEUE, "Resume queue {n}", "{n} is active.",
            CONFLICT),
+    Action("queues/controls: Pause", S.draining_queue, QUEUE, "Pause queue {n}", "{n} is paused.",
+           CONFLICT),
     Action("queues/controls: Drain", S.queue, QUEUE, "Drain queue {n} > Drain", "{n} is draining.",
            "State: was active, is now draining"),
     Action("queues/controls: Edit", S.queue, QUEUE, "Edit queue {n} > Save", "Saved the limits",
@@ -262,13 +268,13 @@ ACTIONS = (
            "Clear key acme of limit {n}", "Cleared key acme", CONFLICT),
 
     Action("schedules/list: New schedule", S.nothing, "schedules", "New schedule > Create schedule",
-           "Created schedule {n}.", "exists: choose another name", {"Name": "{n}", **CALL}, adds=1),
+           "Created schedule {n}.", "exists: choose another name", {"Name": "{n}", **CALL}),
     Action("schedules/controls: Trigger", S.schedule, SCHEDULE, "Trigger schedule {n}",
            "Started a run of {n}.", adds=1),
     Action("schedules/controls: Pause", S.schedule, SCHEDULE, "Pause schedule {n} > Pause",
-           "Paused {n}.", "Reason: was none, is now repair", {"Reason": "repair"}, adds=-1),
+           "Paused {n}.", "Reason: was none, is now repair", {"Reason": "repair"}),
     Action("schedules/controls: Resume", S.paused_schedule, SCHEDULE,
-           "Resume schedule {n} > Resume", "Resumed {n}.", CONFLICT, adds=1),
+           "Resume schedule {n} > Resume", "Resumed {n}.", CONFLICT),
     Action("schedules/controls: text", S.schedule, "schedules?search={n}",
            SELECT + "Trigger selected schedules > Trigger", "Started a run of {n}.", adds=1),
     Action("schedules/schedule: Skip next run", S.schedule, SCHEDULE, "Skip next run > Skip",
@@ -282,8 +288,10 @@ ACTIONS = (
            "Saved schedule", "was 0 0 1 1 *, is now 0 0 2 1 *", {"Expression": "0 0 2 1 *"}),
     Action("schedules/schedule: Edit", S.schedule, SCHEDULE, "Edit arguments > Save",
            "Saved the arguments", "was 1, is now 2", {"Arguments": '{"size": 2}'}),
+    Action("schedules/schedule: Edit", S.schedule, SCHEDULE, "Edit arguments > Save", "Saved",
+           "Arguments: was", {"Arguments": '{{"size": 2}}'}),
     Action("schedules/schedule: Cancel schedule", S.schedule, SCHEDULE,
-           "Cancel schedule > Cancel schedule", "Cancelled.", "already finished"),
+           "Cancel schedule > Cancel schedule", "Cancelled."),
 
     Action("executions/search: Run a task", S.nothing, "executions", "Run a task > Submit job",
            NEW_JOB, fill=CALL, adds=1),
@@ -296,8 +304,7 @@ ACTIONS = (
            "Ended the sleep.", CONFLICT),
     Action("executions/controls: Pause", S.due, RUN, "Pause", "Paused.", "already paused"),
     Action("executions/controls: Resume", S.paused, RUN, "Resume", "Resumed.", "already resumed"),
-    Action("executions/controls: Cancel", S.due, RUN, "Cancel > Cancel job", "Cancelled.",
-           "already finished"),
+    Action("executions/controls: Cancel", S.due, RUN, "Cancel > Cancel job", "Cancelled."),
     Action("executions/controls: Skip clean-up", S.cleaning_up, RUN, "Skip clean-up > Skip",
            "Skipped the clean-up.", "already ended"),
     Action("executions/controls: Retry", S.dead, RUN, "Retry", "It will run again.",
@@ -336,6 +343,9 @@ ACTIONS = (
     Action("bulk/actions: Stop", S.bulk, "bulk/{id}", "Stop bulk action {id}",
            "It had already finished.", seems_running=True),
     Action("bulk/erase: Erase…", S.dead, RUN, "Erase… > Erase", "Erased 1 execution.", adds=-1),
+    Action("bulk/erase: Erase…", S.dead, MATCHES + "dead", "Erase… > Erase", "Erased 1", adds=-1),
+    Action("bulk/erase: Erase…", S.dead, MATCHES + "dead", SELECT + "Erase… > Erase", "Erased 1",
+           adds=-1),
 
     Action("dead-letters: `${verb} all`", S.dead, "dead?queue={n}",
            "Purge all > Purge 1 dead letter", "Purged 1 dead letter.", "1 no longer", adds=-1),

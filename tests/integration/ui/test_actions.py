@@ -41,6 +41,7 @@ CONFIRMATIONS = {
     "end sleep": "End now",
     "reschedule": "Reschedule job",
     "rerun": "Submit job",
+    "retry a workflow": "Retry workflow",
 }
 QUEUES = (f"actions-{number}" for number in itertools.count())
 
@@ -112,7 +113,8 @@ async def click(tab, action, label, subject):
         if action == "reschedule":
             await tab.page.get_by_label("New time").fill(f"{TIME:%Y-%m-%dT%H:%M}")
         if action in CONFIRMATIONS:
-            await tab.click(CONFIRMATIONS[action])
+            dialog = tab.page.get_by_role("dialog")
+            await dialog.get_by_role("button", name=CONFIRMATIONS[action], exact=True).click()
     assert (await response.value).ok
     if action == "reschedule":  # the page follows the job to its new id
         await tab.shows(f"-{int(TIME.timestamp())}000")

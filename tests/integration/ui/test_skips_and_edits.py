@@ -13,7 +13,7 @@ async def test_skip_is_made_once_moves_with_a_warning_and_is_undone(admin, clien
     await admin.click("Skip next run")
     await client.skip(job.job_id, job.next_fires[0])  # a colleague is faster
     await admin.click("Skip")
-    await admin.shows("Skipped a run of parcels.")
+    await admin.shows("That run was skipped already.")
     await admin.shows("It skips 1 run:")
 
     await admin.click("Edit schedule")

@@ -281,6 +281,7 @@ async def test_user_can_cancel_and_retry_a_workflow(admin, cluster):
     await admin.page.get_by_role("dialog").get_by_role("button", name="Cancel workflow").click()
     await eventually(state, "cancelled")
     await admin.click("Retry workflow")
+    await admin.page.get_by_role("dialog").get_by_role("button", name="Retry workflow").click()
     await eventually(state, "running")
 
 

@@ -128,7 +128,7 @@ def test_dead_letters_are_listed_by_failure_reason(kit) -> None:
 def test_bulk_dead_letter_command_runs_after_confirmation(kit, command, verb) -> None:
     path = f"/v1/dead/{command}-matching"
     with kit.serving() as peer:
-        peer.then("/v1/dead", *[kit.Answer(200, page(LETTER))] * 3)
+        peer.then("/v1/dead", *[kit.Answer(200, page(LETTER))] * 9)
         uncounted = {"groups": [], "total": 0, "history": {"state": "degraded"}, "applied_index": 1}
         peer.then("/v1/dead/groups", *[kit.Answer(200, uncounted)] * 3)
         peer.then(path, *[kit.Answer(200, moved(4, 4))] * 3)
@@ -146,6 +146,8 @@ def test_bulk_dead_letter_command_runs_after_confirmation(kit, command, verb) ->
     assert list(json.loads(sure.stdout).values()) == [4]
     assert (bodies[0]["queue"], bodies[0]["limit"]) == ("mail", 9)
     assert "queue" not in bodies[1]
+    # Its last read keeps to the letters that the question was about.
+    assert ["died_before" in seen.query for seen in peer.to("/v1/dead")].index(True) == 3
 
 
 @pytest.mark.parametrize("command", ["replay", "purge"])
