@@ -32,7 +32,7 @@ from timeball.client.durable.replay.waits import Waits
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import COLLECTING, INSIDE, Durable
 from timeball.client.handlers.limit_methods import Acquired, SyncAcquired
-from timeball.client.messages import Checkpoint, LimitUse, digest_of
+from timeball.client.messages import PER_TENANT, Checkpoint, LimitUse, digest_of
 from timeball.client.messages.internal_records import CANCELLED, RENEWAL, is_internal
 from timeball.client.runtime.running import calling_execution
 from timeball.client.tasks.named_limits import limits_of_call
@@ -169,12 +169,16 @@ class Acquisitions:
                 f"timedelta(seconds=retry_after); got {type(until).__name__}"
             )
         (use,) = uses_of(self._context, [limit])
-        key = use.key if _has_key(limit) else UNSET
+        key: object = use.key if _has_key(limit) else UNSET
+        if key == PER_TENANT:
+            key = self._context.tenant
         return self._send_hold_limit(use.name, until, key, blocking)
 
     async def _send_hold_limit(
         self, name: str, until: timedelta | datetime, key: object, blocking: bool
     ) -> None:
+        if key is None:  # the limit counts for each tenant, and this job has none
+            return
         if self._is_replaying() or (isinstance(until, timedelta) and until <= timedelta()):
             # A replay would otherwise extend the hold each time that the run resumes.
             return
