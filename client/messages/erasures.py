@@ -76,9 +76,9 @@ class Erasure(Answer, frozen=True, kw_only=True):
     """These keep their values, and those of their steps, parents and children. Erase again when
     they have ended. A run that has only read an erased job is named once: erase it by its id."""
     uncertain: list[NotErased]
-    """These stay, and may have the values: later steps of a workflow, and what has the argument in
-    another case, inside another argument, or where the filter cannot read it. Erase them by id."""
+    """These stay, and may have the values: later steps of a workflow, and what has the value under
+    another name, in another case, or where the filter cannot read it. Erase them by id."""
     stored_values: int
     """How many values were deleted from the object store."""
     warnings: list[str]
-    """Why the search was incomplete, or values remain in the object store."""
+    """Why the search was incomplete, or values remain in an outbox or the object store."""

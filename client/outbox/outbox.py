@@ -13,10 +13,17 @@ from timeball.client.api.blocking_waits import check_wait
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import Conflict
-from timeball.client.messages import JobCreated, RowResult, WorkflowCreated
+from timeball.client.messages import (
+    JobCreated,
+    RowResult,
+    TenantValue,
+    WorkflowCreated,
+    tenant_text,
+)
 from timeball.client.messages.durations import either
 from timeball.client.outbox import adapters, held_rows, table
 from timeball.client.outbox.adapters.base import Database, Engine
+from timeball.client.outbox.backlog import tenant_of
 from timeball.client.outbox.errors import NotCommitted, RowPending
 from timeball.client.outbox.table import OutboxTable, State, StoredRow
 from timeball.client.outbox.waiting import ID_PREFIX, relay_once, wait_for_row
@@ -150,6 +157,21 @@ class Outbox:
     def discard(self, keys: Iterable[str]) -> list[str]:
         """Give up refused rows, and erase their arguments. Return the keys of those that were."""
         return self._change(keys, lambda rows, key: rows.discard({key: _DISCARDED}))
+
+    def discard_tenant(self, tenant: TenantValue) -> list[str]:
+        """Give up a tenant's pending and refused rows, with their arguments. Return their keys.
+
+        A relay may be sending some of them, so cancel or erase the tenant's jobs afterwards.
+        """
+        text = tenant_text(tenant)
+        with self._table() as rows:
+            found = rows.with_ids(list(rows.unsent()))
+            keys = [row.key for _, row in found if tenant_of(row) == text]
+            for start in range(0, len(keys), table.BATCH):
+                results = dict.fromkeys(keys[start : start + table.BATCH], _DISCARDED)
+                rows.drop_pending(results)
+                rows.discard(results)
+        return keys
 
     def _change(self, keys: Iterable[str], change: Callable[[OutboxTable, str], None]) -> list[str]:
         if isinstance(keys, str):

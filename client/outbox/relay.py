@@ -20,6 +20,7 @@ from timeball.client.api.connection import ConnectionSettings
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import TimeballError
 from timeball.client.outbox.adapters.base import Database, Link
+from timeball.client.outbox.backlog import Backlog
 from timeball.client.outbox.sender import REQUEST_TIMEOUT_MS, Sender, describe, log
 from timeball.client.outbox.table import LEASE_MS, OutboxTable, now_ms
 
@@ -104,6 +105,7 @@ class Relay:
 
     def _serve(self, link: Link, table: OutboxTable, sender: Sender) -> None:
         tend_s = yield_until_s = busy_s = 0.0
+        backlog = Backlog(table, self._database.name, self._name)
         min_poll_s, max_poll_s = _POLL_S[link.dialect]
         while not self._stopped.is_set():
             # The cluster holds a row's receipt until its release, and can hold only so many.
@@ -113,6 +115,7 @@ class Relay:
                     self._recovered()
                     self._stopped.wait(_STANDBY_S)
                     continue
+                backlog.report(sender)
                 self._tend(table, sender)
                 tend_s = time.monotonic() + _TEND_S
             if not sender.send():

@@ -26,7 +26,9 @@ LEASE_MS = 3_000
 LAST_RELAYED = "SELECT holder, seen_ms FROM timeball_outbox_relay"
 _INLINE_BYTES = 70_000
 """A larger body is read alone."""
+_CONTENT = f"row_key, kind, queue, name, CASE WHEN length(body) <= {_INLINE_BYTES} THEN body END"
 
+UnsentState = Literal["pending", "refused"]
 State = Literal["pending", "refused", "sent", "done", "ended"]
 Statement = tuple[str, Sequence[Any]]
 """SQL with `?` for each parameter, and the parameters."""
@@ -174,8 +176,7 @@ class OutboxTable:
 
     def _pending(self, condition: str, parameters: Sequence[Any], max_bytes: int) -> list[NewRow]:
         found = self._execute(
-            "SELECT row_key, kind, queue, name,"
-            f" CASE WHEN length(body) <= {_INLINE_BYTES} THEN body END FROM timeball_outbox"
+            f"SELECT {_CONTENT} FROM timeball_outbox"
             f" WHERE state = 'pending'{condition} ORDER BY id LIMIT {BATCH}",
             parameters,
         )
@@ -187,6 +188,21 @@ class OutboxTable:
                 break
             rows.append(NewRow(key, kind, queue, name, body))
         return rows
+
+    def unsent(self) -> dict[int, UnsentState]:
+        """Return the states of the rows that have no job, by their ids."""
+        sql = "SELECT id, state FROM timeball_outbox WHERE state IN ('pending', 'refused')"
+        return dict(self._execute(sql))
+
+    def with_ids(self, ids: Sequence[int]) -> Iterator[tuple[int, NewRow]]:
+        """Yield those of the rows that still have their content."""
+        for start in range(0, len(ids), BATCH):
+            part = ids[start : start + BATCH]
+            for number, key, kind, queue, name, inline in self._execute(
+                f"SELECT id, {_CONTENT} FROM timeball_outbox WHERE id IN ({_marks(part)})", part
+            ):
+                if body := self.body(key) if inline is None else bytes(inline):
+                    yield number, NewRow(key, kind, queue, name, body)
 
     def body(self, key: str) -> bytes:
         """Return a row's job or workflow; nothing once it has been sent."""

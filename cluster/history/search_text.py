@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
-from timeball.client.messages import SearchState
+from timeball.client.messages import SearchState, UnsentRows
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.archive.rows import workflow_label
 from timeball.cluster.search.terms import Place, Query, Term, text_of, words_of
@@ -277,3 +277,23 @@ def _parse_workflow(query: QueryString) -> str | None:
         detail = id_hint(text, f"expected an id such as wf-4096, got {messages.clip(text, 50)!r}")
         raise InvalidRequest.at("workflow", detail)
     return None if text is None else workflow_label(decode_workflow_id(text))
+
+
+async def unsent_rows(call: ScopedCall, conditions: dict[str, str]) -> list[tuple[str, UnsentRows]]:
+    """Return the outboxes' rows whose jobs may match a filter. Call it before a scan of the jobs.
+
+    A row that is sent in between is then counted or found, and never neither.
+    """
+    query, content = parse_search(conditions)
+    state = conditions.get("state", "unfinished")
+    is_of_past = query.keys() & {"created_before", "finished_after", "finished_before"}
+    if is_of_past or state not in ("unfinished", "scheduled", "finished"):
+        return []
+    services = call.services
+    receipts = services.state.row_receipts
+    # A new leader has no reports yet, but its receipts show that there have been relays.
+    may_lack_relays = len(services.member_list.nodes) > 1 and receipts.size > 0
+    reports = services.outbox_reports
+    await reports.wait_for_news(services.replica.term, may_lack_relays=may_lack_relays)
+    found = reports.matching(parse_filter(call, query, state, content))
+    return [(name, rows) for name, rows in found if rows.queue is None or call.may_use(rows.queue)]

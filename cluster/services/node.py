@@ -37,6 +37,7 @@ from timeball.cluster.services.barriers import Barriers
 from timeball.cluster.services.completion_waiters import CancelWaiters, CompletionWaiters
 from timeball.cluster.services.full_queues import FullQueues
 from timeball.cluster.services.inbox_waits import InboxWaits
+from timeball.cluster.services.outbox_reports import OutboxReports
 from timeball.cluster.services.recent_declarations import RecentDeclarations
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
@@ -154,6 +155,7 @@ class Services:
     """See `api.writes.declarations.unapplied`."""
     rivals: dict[Subject, tuple[str, float, float]] = field(default_factory=dict)
     """See `api.writes.declarations.rival_fleets`."""
+    outbox_reports: OutboxReports = field(default_factory=OutboxReports)
     full_queues: FullQueues = field(default_factory=FullQueues)
     versions_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Orders the declarations of versions with drains and resumes."""

@@ -121,6 +121,7 @@ def sample(endpoint, ids):
         "createJobs": {"jobs": [{"queue": "mine"}, {"queue": queue}]},
         "createWorkflow": {"steps": {"a": {"queue": "mine"}, "b": {"queue": queue}}},
         "sendOutboxRows": {"rows": [{"key": "k" * 32, "job": {"queue": queue}}], "seen_index": 0},
+        "reportOutboxRows": {"outbox": "shop", "relay": "r", "age_ms": 0, "unsent": []},
         "releaseOutboxRows": {"keys": ["k" * 32]},
         "putJob": {"queue": queue, "schedule": HOURLY},
         "(check|apply)Schedules": {

@@ -84,6 +84,8 @@ def run_bulk(
     report = _report(preview, f"would be {done}")
     if "dry_run" in flags or not (preview.changed or "yes" in flags):
         cli.show(preview, lambda _: report)
+        if "dry_run" not in flags:
+            _require_complete(preview)
         return
     output.note(report)
     if "yes" not in flags:
@@ -105,6 +107,7 @@ def run_bulk(
     )
     if "no_wait" in flags:
         cli.show(started, _details)
+        _require_complete(started)
     else:
         _follow(cli, started.bulk_id)
 
@@ -125,8 +128,15 @@ def _follow(cli: CliContext, bulk_id: str) -> None:
         raise click.ClickException(f"bulk action {bulk_id} did not finish: {ended.state}{why}")
     if ended.detail:
         output.note(f"warning: {printable(ended.detail)}")
-    if any(one.reason == "no_room" for one in ended.left_alone):
-        raise click.ClickException("there was no room for some executions")
+    _require_complete(ended)
+
+
+def _require_complete(counts: BulkCounts) -> None:
+    for one in counts.left_alone:
+        if one.reason == "no_room":
+            raise click.ClickException("there was no room for some executions")
+        if one.reason == "in_outbox":
+            raise click.ClickException(f"{one.count} jobs that may match still wait in an outbox")
 
 
 def _progress(action: BulkAction) -> str:
@@ -226,7 +236,7 @@ def get(cli: CliContext, /, bulk_id: str, **read_options: Any) -> None:
 @click.argument("bulk_id")
 @with_client
 def wait(cli: CliContext, /, bulk_id: str) -> None:
-    """Follow a bulk action to its end. Exits with 1 if it was stopped, failed or lacked room."""
+    """Follow a bulk action to its end. Exits with 1 if it has not reached all that it was to."""
     _follow(cli, bulk_id)
 
 

@@ -93,7 +93,7 @@ def _format(erasure: Erasure, verb: str) -> str:
     if erasure.uncertain:
         lines += [
             "The following may have the values too. They follow an erased step, or the argument",
-            "is inside another one, unreadable or in another case.",
+            "has another name or case, is inside another one, or is unreadable.",
             "Check them, and erase them by their ids:",
             _listed(erasure.uncertain),
         ]

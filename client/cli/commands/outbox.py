@@ -116,10 +116,19 @@ def retry(outboxes: list[Outbox], keys: tuple[str, ...], everything: bool) -> No
 @outbox.command()
 @click.argument("keys", nargs=-1, metavar="[KEY]...")
 @flag("--all", "All refused rows.", to="everything")
+@option("--tenant", "Instead, all refused and pending rows of this tenant.")
 @_with_outboxes
-def discard(outboxes: list[Outbox], keys: tuple[str, ...], everything: bool) -> None:
+def discard(
+    outboxes: list[Outbox], keys: tuple[str, ...], everything: bool, tenant: str | None
+) -> None:
     """Give up refused rows, and erase their arguments."""
-    _change(outboxes, keys, everything, change=Outbox.discard, outcome="discarded")
+    if tenant is None:
+        _change(outboxes, keys, everything, change=Outbox.discard, outcome="discarded")
+    elif keys or everything or not tenant:
+        raise click.UsageError("give the keys of rows, --all, or --tenant with a tenant")
+    else:
+        count = sum(len(each.discard_tenant(tenant)) for each in outboxes)
+        click.echo(f"{count} {'row' if count == 1 else 'rows'} discarded")
 
 
 def _change(

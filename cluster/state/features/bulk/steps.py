@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from timeball.cluster.state.apply.durable import deadlocks
 from timeball.cluster.state.archived.dead_letters import letters_moved
 from timeball.cluster.state.features.bulk import effects, obstacles
+from timeball.cluster.state.features.bulk.obstacles import IN_OUTBOX
 from timeball.cluster.state.hooks import Feature, Section
 from timeball.cluster.state.indexes.memory import BULK_PART
 from timeball.cluster.state.model.events import EventKind
@@ -43,6 +44,8 @@ def start(store: Store, operation: StartBulk) -> int:
         return ChangeStatus.NO_MEMORY
     # The id is a job id, so the leader can leave out every job that is newer than the action.
     action = BulkAction(store.number_job(), operation.request, store.log_time_ms)
+    if operation.in_outbox > 0 and store.level >= feature_levels.UNSENT_ROWS:
+        action = replace(action, left_alone=((IN_OUTBOX, operation.in_outbox),))
     store.bulk_actions.put(action)
     return action.id
 

@@ -228,6 +228,7 @@ async def test_erase_finds_positional_arguments_and_names_what_it_cannot_read(hi
         ],
         "uncertain": [
             django(order),
+            django(order, names=["gift"]),
             {"task": "t", "args": {"mails": [{"order": order}]}},
             {"task": "t", "args": {"order": {"customer": OTHER, "replaces": {"order": order}}}},
             {"task": "t", "args": {"order": {"customer": NAME.swapcase()}}},
@@ -235,7 +236,6 @@ async def test_erase_finds_positional_arguments_and_names_what_it_cannot_read(hi
             {"task": "t", "args": {"order": stored}},
         ],
         "other": [
-            django(order, names=["gift"]),
             django({"customer": OTHER}),
             {"task": "t", "args": {"order": {"customer": OTHER}, "text": stored}},
         ],

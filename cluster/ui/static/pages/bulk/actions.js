@@ -117,11 +117,13 @@ function details(action) {
   const cutShort = state === "stopped" || state === "failed";
   const total = state === "finished" || expected === null ? 0 : Math.max(expected, matched);
   const noRoom = action.left_alone.some((one) => one.reason === "no_room");
+  const unsent = action.left_alone.find((one) => one.reason === "in_outbox");
   const reason = detail && `${messageOf(detail)}. `;
   return html`
     ${cutShort && notice(state === "failed" ? "bad" : "warning", `${reason}It did not reach every match. What it has done stays done.`)}
     ${!cutShort && reason && notice("info", reason)}
     ${noRoom && notice("warning", "There was no room for some executions.")}
+    ${unsent && notice("warning", `${count(unsent.count)} jobs that may match were still in an outbox.`)}
     <${Card} title=${state === "running" ? "Progress" : "Result"}>
       <div class="body bulk">
         ${total > 0 && reportedProgress({ done: matched, total })}

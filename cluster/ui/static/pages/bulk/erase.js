@@ -121,7 +121,7 @@ function previewText(found) {
       )
     }
     ${leftOver(found, found.unfinished, "The following keep their values, and those of related jobs. Erase again when they have ended. Erase a run that has only read an erased job by its id.")}
-    ${leftOver(found, found.uncertain, "The following stay, and may have the values too. They follow an erased step, or the argument is inside another one, unreadable or in another case.")}`;
+    ${leftOver(found, found.uncertain, "The following stay, and may have the values too. They follow an erased step, or the argument has another name or case, is inside another one, or is unreadable.")}`;
 }
 
 /**

@@ -31,7 +31,7 @@ ROLES = ("submit", "work", "read", "operate", "backup", "admin")
 PUBLIC = {"getHealth", "getReadiness", "getInstance"}
 GRANTED = {
     "submit": "(apply|declare|put)Schedules|(create|get|cancel|retry)Workflow|getWorkflowGraph|"
-    "holdLimit|declareQueues|(send|release)OutboxRows|sendMessage|list(Checkpoints|Messages)|"
+    "holdLimit|declareQueues|.*OutboxRows|sendMessage|list(Checkpoints|Messages)|"
     "(create|put|update|delete|cancel|pause|resume|trigger|rerun|backfill|explain)Job|skipNext"
     "|(pause|resume|continue)Execution|unskip|cancelExecution|runExecutionNow"
     "|sendRequest|getReply"
@@ -63,7 +63,7 @@ GRANTED["operate"] = GRANTED["read"] + (
 )
 HARMLESS = {"getCluster", "getIdentity", "getDescription", "previewSchedule", *PUBLIC}
 """Endpoints that name no queue, and that a key limited to queues may call."""
-HARMLESS |= {"releaseOutboxRows", "getStore", "findUnusedValues"}
+HARMLESS |= {"releaseOutboxRows", "reportOutboxRows", "getStore", "findUnusedValues"}
 FILTERED = {"listSchedules", "listJobs", "listExecutions", "listDead", "listQueues", "followEvents"}
 FILTERED |= {"searchExecutions", "completeNames", "getStatistics", "groupDead", "listFindings"}
 FILTERED |= {"listBulk", "listWorkflows", "listWorkers", "listWorkerExecutions"}
@@ -213,6 +213,7 @@ async def test_queue_limited_api_key_has_full_use_of_its_own_queue(endpoint):
 
 
 NOT_AUDITED = (
+    "reportOutboxRows|"  # it changes no state
     "heartbeatExecutions?|(describe|remove)Worker"  # they only say whether a worker is alive
     # These only read:
     "|preview(Task|Schedule|Bulk|Erase)|check(Schedules|Declarations|Waits)|findUnusedValues"
