@@ -1,4 +1,4 @@
-# Builds the files of a release, and keeps them as artifacts of the run. It publishes nothing.
+# Builds the files of a release, and attaches them to the release of a pushed tag.
 name: Release
 
 on:
@@ -32,7 +32,7 @@ jobs:
           path: dist/
           if-no-files-found: error
 
-  # The source distribution, and the wheel that every other platform installs.
+  # The source distribution, the wheel that every other platform installs, and the tested versions.
   interpreted:
     runs-on: ubuntu-24.04
     timeout-minutes: 10
@@ -43,8 +43,27 @@ jobs:
       - run: pipx run build
         env:
           PIP_CONSTRAINT: ${{ github.workspace }}/constraints.txt
+      - run: cp constraints.txt dist/
       - uses: actions/upload-artifact@v6
         with:
           name: interpreted
           path: dist/
           if-no-files-found: error
+
+  # Only this job may write, and it runs no code of the repository.
+  attach:
+    if: github.ref_type == 'tag'
+    needs: [compiled, interpreted]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v7
+        with:
+          path: dist
+          merge-multiple: true
+      - run: gh release create "$GITHUB_REF_NAME" dist/* --verify-tag --notes "See CHANGELOG.md."
+        env:
+          GH_REPO: ${{ github.repository }}
+          GH_TOKEN: ${{ github.token }}

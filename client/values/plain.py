@@ -379,7 +379,7 @@ def _compare(
 ) -> None:
     """Add the hints that make `decoded` equal to `sent`, innermost first. Raises `Altered`."""
     kind: Any = type(sent)
-    if kind is type(decoded):
+    if type(decoded) is type(sent):
         if kind in _SIMPLE and sent == decoded:
             return
         if kind not in _COMMON and (model := codecs.model_of(kind)) is not None:

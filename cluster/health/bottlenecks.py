@@ -17,7 +17,7 @@ STALLED_SYNC_MS = 50
 BUSY_SYNC_FACTOR = 5
 """Without spare CPU time, a sync's duration includes its thread's wait for a CPU and the GIL."""
 
-INSTALL_COMPILED = "install the compiled core, which needs much less CPU time (`make wheel`)"
+INSTALL_COMPILED = "install the compiled core, which needs much less CPU time (docs/install.md)"
 
 
 class CpuTime(NamedTuple):

@@ -25,6 +25,13 @@ from timeball.cluster.tls.pem import PRIVATE_MODE, PUBLIC_MODE
 _LOCAL_NODES = [(name, "127.0.0.1") for name in "abc"]
 _MAX_NODES = 5
 _OPTION_OF_KEY = {"name": "--name", "nodes": "--node", "process": "--data-dir"}
+# It is always shown, because the nodes often run on other machines than this command.
+_INSTALL = """\
+For production on Linux, first install the compiled build, which needs much less CPU time.
+With the files of a release in the directory `wheels` (see docs/install.md):
+  pip install --no-index --no-deps --force-reinstall --find-links wheels timeball
+  pip install -c wheels/constraints.txt 'timeball[server]'
+"""
 
 CONFIG_FILE = "timeball.toml"
 ADMIN_KEY_FILE = "admin.key"
@@ -142,6 +149,7 @@ def _next_steps(settings: Settings) -> str:
         [
             f"Wrote the configuration, certificates and admin key to {directory}",
             "",
+            _INSTALL,
             start,
             *(f"  timeball server --config {config} --node {node.name}" for node in settings.nodes),
             "",

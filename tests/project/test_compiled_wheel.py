@@ -86,3 +86,5 @@ def test_a_release_has_a_compiled_wheel_for_each_supported_python():
     workflow = yaml.safe_load((ROOT / ".github/workflows/release.yml").read_text("utf-8"))
     assert workflow["jobs"]["compiled"]["strategy"]["matrix"]["python"] == supported
     assert tomllib.loads(text)["tool"]["cibuildwheel"]["build"] == [f"{x}-*" for x in supported]
+    attach = workflow["jobs"].pop("attach")
+    assert attach["needs"] == list(workflow["jobs"])

@@ -1,11 +1,13 @@
 """`timeball init` writes a complete secure cluster, or nothing."""
 
 import hashlib
+import re
 import stat
 import subprocess
 
 import pytest
 
+from support.building import ROOT
 from support.certificates import connect, tls_settings
 from support.commands_on_files import contents, timeball
 from timeball.cluster.config import load_settings
@@ -98,3 +100,13 @@ def test_init_never_overwrites_and_leaves_nothing_behind(tmp_path, name):
     output = timeball("init", tmp_path, "--local", code=1 if name == "certs" else 2)
     assert "nothing was written" in output
     assert contents(tmp_path) == before
+
+
+def test_init_first_prints_the_install_commands_of_the_manual(tmp_path):
+    manual = (ROOT / "docs/install.md").read_text("utf-8")
+    output = timeball("init", tmp_path / "prod", "--node", "a=tb-a")
+    commands = re.findall(
+        r"pip install .*?(?:wheels timeball|server\]')", output.partition("timeball server")[0]
+    )
+    assert len(commands) == 2
+    assert all(command in manual for command in commands)
