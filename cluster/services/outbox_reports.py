@@ -19,6 +19,7 @@ _SILENCE_S: Final = 5.0
 _KEEP_S: Final = 3_600.0
 _POLL_S: Final = 0.05
 _MAX_GROUPS: Final = 100_000
+_MAX_PREVIEWS: Final = 1_000
 
 
 class _Received(NamedTuple):
@@ -31,6 +32,8 @@ class OutboxReports:
 
     def __init__(self) -> None:
         self._latest: dict[str, _Received] = {}
+        self.previews: dict[int, int] = {}
+        """The counts of the latest previews of bulk actions, by a hash of each."""
         self._term = 0
         self._complete_s = 0.0
         """When all relays should have found the leader of that term."""
@@ -47,6 +50,12 @@ class OutboxReports:
             if now_s - time_s > keep_s or groups > _MAX_GROUPS:
                 del self._latest[relay]
         self._latest[report.relay] = _Received(report, now_s)
+
+    def note_preview(self, key: int, count: int) -> None:
+        """Add to `previews`."""
+        self.previews[key] = count
+        if len(self.previews) > _MAX_PREVIEWS:
+            del self.previews[next(iter(self.previews))]
 
     async def wait_for_news(self, term: int, *, may_lack_relays: bool) -> None:
         """Wait until each running relay has looked at its outbox since this call."""

@@ -44,6 +44,21 @@ def test_cancel_counts_the_rows_that_wait_until_they_have_arrived(shop):
     assert cancel(shop, args={"text": "import-7"}) == (26, 0)
 
 
+def test_cancel_that_is_bound_to_its_preview_counts_the_rows_that_have_arrived_since(shop):
+    commit(shop, 30)
+    report(shop)
+    counted_at = shop.client.preview_bulk("cancel", queue="mail").counted_at
+    shop.cluster.advance(seconds=1)
+    shop.outbox.relay()
+    report(shop)
+    started = shop.client.start_bulk("cancel", queue="mail", counted_at=counted_at)
+    done = shop.client.wait_for_bulk(started.bulk_id)
+    assert (done.changed, [(x.reason, x.count) for x in done.left_alone]) == (
+        4,
+        [("in_outbox", 26)],
+    )
+
+
 def test_rows_that_cannot_match_are_not_counted(shop):
     commit(shop, 4, tenant="small")
     commit(shop, 20, tenant="flood")
