@@ -14,7 +14,7 @@ from support.api_keys import ADMIN, DEVELOPER, ON_CALL, READER
 from support.real_clusters import RealCluster
 from support.ui_actions import ACTIONS, Scene
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400), pytest.mark.asyncio(loop_scope="session")]
 
 REQUEST_ID = "timeball-request-id"
 CLEAR_MESSAGES = """async () => {
@@ -34,11 +34,16 @@ async def cluster(tmp_path_factory):
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def tabs(lasting_tabs, cluster, client):
-    """A tab for each API key, by its secret. The admin's is the last."""
+async def two_tabs(lasting_tabs, cluster):
+    """Tabs by the secret of their API key. The admin's is the last."""
+    return {key: await lasting_tabs(cluster.urls[0], key) for key in (READER.secret, ADMIN.secret)}
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def tabs(lasting_tabs, two_tabs, cluster, client):
     limited = await client.create_api_key("team", ["admin"], queues=["ui-*"], limits=["ui-*"])
-    keys = READER.secret, DEVELOPER.secret, ON_CALL.secret, limited.key, ADMIN.secret
-    return {key: await lasting_tabs(cluster.urls[0], key) for key in keys}
+    keys = DEVELOPER.secret, ON_CALL.secret, limited.key
+    return {key: await lasting_tabs(cluster.urls[0], key) for key in keys} | two_tabs
 
 
 def is_write(request):
@@ -207,16 +212,15 @@ async def check(action, cluster, tabs):
         assert problems == []
 
 
-def cases(in_ci):
-    chosen = [action for action in ACTIONS if (action.source in IN_CI) is in_ci]
-    return pytest.mark.parametrize("action", chosen, ids=lambda action: action.source)
+def cases(actions):
+    return pytest.mark.parametrize("action", actions, ids=lambda action: action.source)
 
 
-@cases(in_ci=True)
-async def test_common_action_acts_once_on_what_was_seen(action, cluster, tabs):
-    await check(action, cluster, tabs)
+@cases([action for action in ACTIONS if action.source in IN_CI])
+async def test_common_action_acts_once_on_what_was_seen(action, cluster, two_tabs):
+    await check(action, cluster, two_tabs)
 
 
-@cases(in_ci=False)
+@cases(ACTIONS)
 async def test_action_acts_once_on_what_was_seen(action, cluster, tabs):
     await check(action, cluster, tabs)

@@ -217,9 +217,6 @@ function Dialog({ title, confirm, danger, wide, submit, seen, earlier, children 
     element.current?.showModal();
     if (earlier && form.current) enter(form.current, earlier.input);
   }, []);
-  useLayoutEffect(() => {
-    if (problem) form.current?.lastElementChild?.scrollIntoView({ block: "nearest" });
-  }, [problem]);
   const close = () => element.current?.close();
 
   /** @param {Seen} seen */

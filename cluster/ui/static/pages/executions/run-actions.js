@@ -5,7 +5,7 @@ import { field } from "../../components/forms.js";
 import { get, ifMatch, path, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { href, replacePage } from "../../lib/router.js";
-import { can } from "../../lib/session.js";
+import { can, canEdit } from "../../lib/session.js";
 import { dateTime, fromInput, now, toInput, toMs, zoneName } from "../../lib/time.js";
 import { seenJob } from "../schedules/seen.js";
 
@@ -68,8 +68,8 @@ export function runNowButton(execution) {
  * @param {Api.JobView} job
  */
 export function rescheduleButton(execution, job) {
-  const { queue, origin, attempts } = execution;
-  if (origin || attempts.length || !isWaiting(execution) || !can("submit", queue)) return null;
+  const { origin, attempts } = execution;
+  if (origin || attempts.length || !isWaiting(execution) || !canEdit(job)) return null;
   return dialogButton("Reschedule", "", () => rescheduleDialog(job, execution));
 }
 
