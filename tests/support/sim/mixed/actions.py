@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 AFTER_END_SHARE = 0.3
 _LOWER_RATE = replace(RATE, executions=2)
-_EDITABLE = [name for name in messages.JobUpdate.__struct_fields__ if name != "payload"]
+_EDITABLE = [name for name in messages.JobUpdate.__struct_fields__ if name in OPTIONS]
 
 
 class Operator:
