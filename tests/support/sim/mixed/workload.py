@@ -47,6 +47,9 @@ class MixedWorkload:
     name = "mixed"
     world = None
 
+    _has_tenants = False
+    """Set once, before the first job: a replay must draw what its run has drawn."""
+
     def __init__(self, around: Environment, seed: int, places: Iterable[Place]) -> None:
         self.around, self.urls = around, urls_of(places)
         self.rng = random.Random(f"{seed}/mixed")
@@ -92,7 +95,7 @@ class MixedWorkload:
         self, rng: random.Random, without: Iterable[str] = (), depth: int = 0
     ) -> tuple[Any, Program]:
         """Return a task with options, and its argument."""
-        if not self.around.knows_tenants():
+        if not self._has_tenants:
             without = (*without, "tenant")
         options = self.mix.job_options(rng, without, depth)
         task = self.hosts[0].app.tasks["batched" if "batch" in options else "single"]
@@ -153,6 +156,7 @@ class MixedWorkload:
                 await update(MIXED_QUEUES[0], **quotas)
                 await update(MIXED_QUEUES[1], rate_limit=RATE)
                 if all(limit.name in self.checker.state.limits.definitions for limit in LIMITS):
+                    self._has_tenants = self.around.knows_tenants()
                     return True
         return False
 
