@@ -143,7 +143,7 @@ class _Past:
         timetable = self._timetable_at(from_ms)
         if timetable is None:
             return messages.TimeExplained("unknown", _FORGOTTEN)
-        was = f"The schedule was then: {describe_timetable(timetable)}."
+        was = f"Its rule was then: {describe_timetable(timetable)}."
         if timetable.after_end:  # an entry does not have the times between its ends
             history = self._recurrence.history
             is_within = any(one.first_ms < from_ms < one.last_ms for one in history)

@@ -1,7 +1,7 @@
 /** Draws a workflow. A block of many steps is one canvas. */
 
 import { colour } from "../../components/chart.js";
-import { toneOf } from "../../components/values.js";
+import { taskName, toneOf } from "../../components/values.js";
 import { plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { theme } from "../../lib/preferences.js";
@@ -77,7 +77,7 @@ export function Graph({ graph, selected }) {
           return html`<${Block} key=${step} box=${box} graph=${graph} chosen=${chosen} />`;
         const state = STEP_STATES[Number(states[step])];
         return html`<a key=${step} class="step ${toneOf(state)} ${state}" style=${position(box)} href=${hrefWith({ step: names[step] })}
-          aria-current=${step === chosen} aria-label="${names[step]}: ${state}" title="${names[step]}: ${state}">${nameEnd(names[step])}</a>`;
+          aria-current=${step === chosen} aria-label="${names[step]}: ${state}" title="${names[step]}: ${state}">${taskName(names[step])}</a>`;
       })}
     </div>
   </div>`;
@@ -86,14 +86,6 @@ export function Graph({ graph, selected }) {
 /** @param {Box} box */
 function position({ x, y, width, height }) {
   return { left: `${x}px`, top: `${y}px`, width: `${width}px`, height: `${height}px` };
-}
-
-/**
- * A long name loses its start, because names such as `shop.orders.tasks.ship` differ at the end.
- * @param {string} name
- */
-function nameEnd(name) {
-  return html`<span class="name-end"><bdi>${name}</bdi></span>`;
 }
 
 /** @param {{box: Box, graph: Api.WorkflowGraph, chosen: number}} props */
@@ -137,7 +129,7 @@ function Block({ box, graph: { names, states }, chosen }) {
     top: `${BLOCK_INSET.top}px`,
   };
   return html`<div class="block" style=${position(box)}>
-    ${caption} ${nameEnd(`${names[steps[0]]}, …`)}
+    ${caption} <span class="muted">${names[steps[0]]}, …</span>
     <canvas ref=${canvas} width=${across * cell * scale} height=${rows * cell * scale} style=${size} role="img"
       aria-label="${caption}, which the table lists" onMouseMove=${onPointer} onClick=${onPointer}></canvas>
   </div>`;

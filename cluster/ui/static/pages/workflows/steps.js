@@ -2,7 +2,7 @@
 
 import { Card, empty, segments } from "../../components/layout.js";
 import { table } from "../../components/table.js";
-import { badge, toneOf } from "../../components/values.js";
+import { badge, taskName, toneOf } from "../../components/values.js";
 import { get, path } from "../../lib/api.js";
 import { count, duration } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
@@ -80,7 +80,7 @@ function took(row) {
 
 /** @param {Row} row */
 function stepLink({ name }) {
-  return html`<a href=${hrefWith({ step: name })}>${name}</a>`;
+  return html`<a href=${hrefWith({ step: name })}>${taskName(name)}</a>`;
 }
 
 /** @param {{graph: Api.WorkflowGraph, state?: string}} props */
