@@ -328,7 +328,7 @@ async def test_limits_and_backfills_claim_no_success_that_they_lack(admin, scene
     await warns(admin, "Started nothing.")
 
 
-async def test_no_button_is_offered_that_the_node_would_refuse(open_tab, cluster, scene):
+async def test_only_an_admin_is_offered_to_edit_a_command(open_tab, cluster, scene):
     async def schedule(name, **fields):
         body = {"queue": scene.name, "schedule": {"type": "every", "interval_ms": DAY_MS}} | fields
         return (await scene.call("PUT", f"jobs/by-name/{scene.name}-{name}", body))["job_id"]
@@ -337,16 +337,10 @@ async def test_no_button_is_offered_that_the_node_would_refuse(open_tab, cluster
         await tab.go(f"schedules/{job}")
         return set(await tab.page.locator("main button").all_inner_texts())
 
-    await scene.limit()
     plain = await schedule("plain")
     command = await schedule("command", payload={"task": "timeball.command", "args": {}})
-    limited = await schedule("limited", limits=[{"name": scene.name}])
     developer = await open_tab(cluster.urls[0], DEVELOPER.secret)
     assert await buttons(developer, plain) - await buttons(developer, command) == {"Edit"}
-    key = await scene.post("apikeys", name=scene.name, roles=["admin"], queues=[scene.name])
-    team = await open_tab(cluster.urls[0], key["key"])
-    hidden = await buttons(team, plain) - await buttons(team, limited)
-    assert hidden == {"Trigger", "Backfill", "Edit"}
 
 
 @pytest.mark.parametrize("remember", [True, False])

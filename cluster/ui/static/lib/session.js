@@ -9,6 +9,8 @@ import { Store } from "./store.js";
 
 const CA_COMMAND = "export TIMEBALL_CA_FILE=ca.pem  # unless the certificate is from a public CA";
 
+/** Only an admin may define their jobs. */
+const OWN_TASKS = ["timeball.command", "timeball.notify.mail", "timeball.notify.slack"];
 const requiresKey = document.documentElement.dataset.auth === "required";
 export const hasSignOn = document.documentElement.dataset.auth === "sso";
 /** The cluster's URLs, if `timeball ui` serves it. `BASE_URL` then has a secret: never show it. */
@@ -127,6 +129,14 @@ export function can(role, queue) {
  */
 export function canSteer(queue) {
   return can("operate", queue) || can("submit", queue);
+}
+
+/**
+ * Whether the caller may change a job's times or arguments.
+ * @param {Api.JobView} job
+ */
+export function canEdit({ queue, task }) {
+  return can(OWN_TASKS.includes(task ?? "") ? "admin" : "submit", queue);
 }
 
 /** @param {Role} role */

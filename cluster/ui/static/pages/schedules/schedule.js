@@ -9,7 +9,7 @@ import { count, duration, plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { href } from "../../lib/router.js";
-import { can, canSteer } from "../../lib/session.js";
+import { can, canEdit, canSteer } from "../../lib/session.js";
 import { dateTime, zoneName } from "../../lib/time.js";
 import { JobAudit } from "../audit.js";
 import { cancelDialog } from "../executions/controls.js";
@@ -51,7 +51,7 @@ export function SchedulePage({ id, query }) {
           can("submit", data.job.queue) &&
             !data.job.exact_schedule?.after_end &&
             dialogButton("Backfill", "", () => backfillDialog(data.job)),
-          can("submit", data.job.queue) &&
+          canEdit(data.job) &&
             dialogButton("Edit", "schedule", () => editDialog(data.job, data.schedule)),
           dialogButton("Cancel schedule", "", () => cancelDialog(data.job)),
         ]
@@ -83,7 +83,7 @@ function details({ job, explained, schedule }, at) {
   const all = html`<a href=${href("executions", "", { job: job.job_id })}>Search all runs</a>`;
   const edit =
     job.state === "active" &&
-    can("submit", job.queue) &&
+    canEdit(job) &&
     dialogButton("Edit", "arguments", () => argumentsDialog(job.job_id));
   return html`
     ${parked && notice("bad", html`<strong>The schedule has stopped.</strong> ${parked}. Edit or resume it.`)}
