@@ -72,8 +72,11 @@ async def test_an_operator_follows_and_drives_a_durable_execution(open_tab, clus
     await expect(rows).to_have_count(1)
     assert await tab.button("Send message").or_(tab.button("End sleep pause")).count() == 0
 
+    address = tab.page.url
     await tab.click("Sign out")
     await tab.sign_in(cluster.api_key)
+    await tab.button("Sign out").wait_for()
+    await tab.page.goto(address)
     await tab.page.get_by_label("Filter checkpoints by name").fill("pause")
     await tab.click("End sleep pause")
     await tab.click("End now")

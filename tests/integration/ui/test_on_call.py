@@ -401,6 +401,7 @@ async def test_user_can_create_test_edit_and_delete_a_notification_rule(admin, c
     await dialog.get_by_label("Deliver by").select_option("slack")
     await admin.click("Save")
     await expect(dialog.get_by_role("alert")).to_contain_text("A rule named on-call exists")
+    admin.allow_failed_requests("412")
     await admin.click("Close")
 
     await admin.click("Edit rule on-call")
