@@ -24,6 +24,8 @@ MAX_RATIO = 1.1
 LOADS = {"batched": (12_000, 40_000, 400, 500), "single": (2_000, 5_000, 1, 1)}
 """The number of executions, and the arguments of `measure.leader`."""
 FIELDS = ("partition_key", "tenant")
+UUID_TEMPLATE = b"\xd9\x248f14e45f-ceea-467f-a8cb-3e%010d"
+"""A text of 36 characters in MessagePack."""
 
 
 class CustomerJobs(submitter.Jobs):
@@ -35,7 +37,7 @@ class CustomerJobs(submitter.Jobs):
         super().__init__(msgspec.structs.replace(plan, limit_keys=CUSTOMERS))
         pack = msgspec.msgpack.encode
         start = self._template[1 : self._template.index(pack("partition_key"))]
-        fields = start + pack(self.field) + b"\xaa%010d"  # a text of ten digits
+        fields = start + pack(self.field) + UUID_TEMPLATE
         if self.field == "tenant":
             self._template = b"\x85" + fields + pack("derived") + pack(["tenant"])
         else:

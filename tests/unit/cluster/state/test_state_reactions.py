@@ -84,12 +84,12 @@ def test_payload_that_is_no_call_gives_a_reaction_without_arguments(payload):
     assert [each["args"] for each in reactions(driver)] == [{}]
 
 
-def test_reaction_inherits_no_option():
+def test_reaction_inherits_the_priority_but_no_option():
     driver = DurableDriver()
     options = replace(OPTIONS, expires_after_ms=10, deadline_ms=20, concurrency_key="k")
     driver.fail(driver.submit(options=options, idempotency_key="once", priority=9))
     (job,) = [x for x in driver.machine._store.jobs.newest_first() if x.queue == "status"]
-    assert (job.options, job.idempotency_key, job.priority) == (REACTION.options, "", 5)
+    assert (job.options, job.idempotency_key, job.priority) == (REACTION.options, "", 9)
 
 
 def test_run_of_a_schedule_reacts_with_the_arguments_that_it_ran_with():
