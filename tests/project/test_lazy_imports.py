@@ -10,6 +10,7 @@ import timeball.client
 WORKER = ["timeball.client.worker", "timeball.client.runners", "multiprocessing"]
 SERVER = ["timeball.cluster", "aiohttp", "cryptography"]
 RARELY_NEEDED = ["configparser", "difflib", "importlib.metadata", "pickle", "pkgutil", "tempfile"]
+FOR_TASKS = [f"timeball.client.{name}" for name in ("tasks", "handlers", "outbox", "values")]
 FRAMEWORKS = ["pydantic_ai", "agents", "openai", "langchain", "langchain_core", "langgraph"]
 
 
@@ -26,7 +27,10 @@ FRAMEWORKS = ["pydantic_ai", "agents", "openai", "langchain", "langchain_core", 
             "@App('shop').task\ndef add(a: int, b: int) -> int: ...\nadd.envelope(1, 2)",
             [*WORKER, *SERVER, *RARELY_NEEDED, "timeball.client.handlers.process_pool", "click"],
         ),
-        ("from timeball.client.cli import main; main.get_command(None, 'job')", WORKER + SERVER),
+        (
+            "from timeball.client.cli import main; main.get_command(None, 'job')",
+            [*WORKER, *SERVER, *FOR_TASKS, "importlib.metadata"],
+        ),
         ("from timeball.client.cli import main; main.get_command(None, 'worker')", SERVER),
         (
             "from timeball.client.cli import main; main(['--help'], standalone_mode=False)",
