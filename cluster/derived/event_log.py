@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Hashable, Iterable
+from collections.abc import Collection, Hashable, Iterable
 from typing import NamedTuple
 
 import msgspec
@@ -97,20 +97,25 @@ class Waiters(StateObserver):
         self._wake_all()
 
     async def _wait(self, key: Hashable, seconds: float) -> None:
+        await self._wait_for_any((key,), seconds)
+
+    async def _wait_for_any(self, keys: Collection[Hashable], seconds: float) -> None:
         loop = asyncio.get_running_loop()
         end: asyncio.Future[None] = loop.create_future()
         timer = loop.call_later(seconds, self._wake, (end,))
-        self._waiting.setdefault(key, {})[end] = None
+        for key in keys:
+            self._waiting.setdefault(key, {})[end] = None
         self._count += 1
         try:
             await end
         finally:
             timer.cancel()
             self._count -= 1
-            waiting = self._waiting[key]
-            del waiting[end]
-            if not waiting:
-                del self._waiting[key]
+            for key in keys:
+                waiting = self._waiting[key]
+                del waiting[end]
+                if not waiting:
+                    del self._waiting[key]
 
     def _wake_all(self) -> None:
         for waiting in self._waiting.values():

@@ -11,6 +11,7 @@ the base class does when the node stops or loads a snapshot, whose entries it ha
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
 from itertools import takewhile
 
 from timeball.cluster.derived.event_log import Waiters
@@ -48,6 +49,7 @@ class CompletionWaiters(_Limited):
     (job, nominal time, _ITEMS)               the same, or its streams change
     (job, nominal time, _REPLY, message id)   the same, or the message has its outcome
     (workflow, _WHOLE)                        the workflow ends
+    token                                     a wait of that lease may have ended
     """
 
     # The stream endpoint keeps these counts, and limits its readers by them, not by `has_capacity`.
@@ -79,6 +81,8 @@ class CompletionWaiters(_Limited):
             self._wake_askers(job, nominal_ms, message_id)
         for job, nominal_ms in applied.events.streamed:
             self._wake(self._waiting.get((job, nominal_ms, _ITEMS), ()))
+        for token in sorted(applied.events.ended_waits):
+            self._wake(self._waiting.get(token, ()))
         for workflow in applied.workflows:
             self._wake(self._waiting.get((workflow.id, _WHOLE), ()))
 
@@ -113,6 +117,10 @@ class CompletionWaiters(_Limited):
         """Return when the execution's streams may have changed or ended, or after `seconds`."""
         # Unlike `wait`, this needs no test: its caller has just found no new items, and no end.
         await self._wait((execution.job.id, execution.nominal_ms, _ITEMS), seconds)
+
+    async def wait_for_leases(self, tokens: Iterable[int], seconds: float) -> None:
+        """Return when a wait of one of these leases may have ended, or after `seconds`."""
+        await self._wait_for_any(dict.fromkeys(tokens), seconds)
 
     async def wait_for_workflow(self, workflow: Workflow, seconds: int) -> None:
         """Return when the workflow has ended or may have, or after `seconds`."""

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from cost import leader_load, results_load, worker_load
+from cost import leader_load, loop_load, results_load, worker_load
 from cost.leader_load import START_MS
 from timeball.client.testing.virtual_time import VirtualTime
 
@@ -37,6 +37,7 @@ LOADS = {
     "fleet": (8_000, leader(10_000, 1, 1, ahead_ms=0, fleet={})),
     "schedules": (4_000, leader(0, 400, 200, mode="preloaded", recurring=True)),
     "results": (5_000, results_load.run),
+    "loop": (500, loop_load.run),
 }
 """The number of executions of each load, and the function that runs them."""
 

@@ -46,6 +46,8 @@ class RunWriter(NamedTuple):
     """Whether writes return to the caller's event loop in the order in which they are stored."""
     can_watch: bool = False
     """Whether it takes writes with `watch`. A test's inline worker has no slots to free."""
+    can_hold: bool = False
+    """Whether it takes a `HeldWatch`. A run in a process would keep that process from its child."""
     task_of: Callable[[ExecutionContext], asyncio.Task[Any] | None] = lambda _: None
     """Returns the task in which the worker runs an async handler."""
     began_s: Callable[[ExecutionContext], float | None] = lambda _: None

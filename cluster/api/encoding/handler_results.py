@@ -185,6 +185,11 @@ def prefers_heeding_pause(request: Request) -> bool:
     return _preferred(request.headers.get("prefer", ""), "pause") == "heed"
 
 
+def prefers_held_watch(request: Request) -> bool:
+    """Return whether a worker wants its watches to be answered only when a wait has ended."""
+    return _preferred(request.headers.get("prefer", ""), "watch") == "hold"
+
+
 def is_new_worker(request: Request) -> bool:
     """Return whether a description is the first since its worker has started."""
     return _preferred(request.headers.get("prefer", ""), "worker") == "new"

@@ -130,6 +130,8 @@ class EventBatch:
         """The worker, queue and token of each. Not part of the packed form."""
         self.replied: list[tuple[int, int, str]] = []
         """The job, nominal time and id of each request that has got its outcome ("": any)."""
+        self.ended_waits: list[int] = []
+        """The token of each execution whose wait may have ended. Not part of the packed form."""
         self.streamed: list[tuple[int, int]] = []
         """The job and nominal time of each change to streams. Not part of the packed form."""
         self.task_transitions: TaskTransitions = {}

@@ -1,12 +1,14 @@
 """Generated durable tasks have the effects of an uninterrupted run, or are parked first."""
 
 from collections import Counter
+from unittest.mock import patch
 
 import pytest
 
 from compatibility.live_data import agent_programs, interrupted
 from compatibility.live_data.outcomes import outcome_of
 from support.agents.model_server import OFFLINE
+from timeball.client.durable.replay import idleness
 
 HUNDREDS = pytest.mark.parametrize("first", range(0, 1_000, 100))
 WAYS = pytest.mark.parametrize("way", interrupted.WAYS)
@@ -26,13 +28,29 @@ def check(outcomes, way):
     assert way == "stored" or "parked" in outcomes.values()
 
 
+@pytest.fixture(params=["suspending", "staying"])
+def _waits(request, monkeypatch):
+    """Most programs are too short to stay in their workers, so they also run as if long."""
+    if request.param == "suspending":
+        yield
+        return
+    monkeypatch.setattr(idleness, "MIN_CHECKPOINTS", 0)
+    monkeypatch.setattr(idleness, "STAY_PER_CHECKPOINT_MS", 100)
+    stay = idleness.Idleness.stay
+    with patch.object(idleness.Idleness, "stay", autospec=True, side_effect=stay) as spy:
+        yield
+    assert spy.called
+
+
 @WAYS
+@pytest.mark.usefixtures("_waits")
 async def test_some_interrupted_tasks(way):
     check(await interrupted.outcomes_of(range(12), way), way)
 
 
 @HUNDREDS
 @WAYS
+@pytest.mark.usefixtures("_waits")
 async def test_1000_interrupted_tasks(way, first):
     check(await interrupted.outcomes_of(range(first, first + 100), way), way)
 

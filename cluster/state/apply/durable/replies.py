@@ -18,6 +18,9 @@ def announce(store: Store, execution: Execution, message_id: str = "") -> None:
     job_id = execution.job.id
     # HTTP requests that wait for the reply learn of it here. They are not in `awaiting`.
     store.events.replied.append((job_id, execution.nominal_ms, message_id))
+    # Nor are the askers that stay in their workers.
+    for asker, _ in store.durable.askers.get((job_id, message_id), ()):
+        store.events.ended_waits.append(asker.token)
     by_id = store.durable.awaiting.get(job_id)
     if by_id is None:
         return

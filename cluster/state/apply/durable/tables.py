@@ -63,6 +63,7 @@ def settle(store: Store, execution: Execution, checkpoint: Checkpoint) -> Checkp
     if execution.state is ExecutionState.DEAD:
         store.dead_bytes += table.size - size_before
     store.recharge(execution)
+    store.events.ended_waits.append(execution.token)
     if checkpoint.name in table.waiting_for:
         wake(store, execution)
     return checkpoint
