@@ -105,7 +105,7 @@ async function request(target, options, parse = parseJson) {
     reachable.set(false);
     throw new ApiError(0, "the node did not respond");
   }
-  if (session !== endedSessions.value) throw new Error("the session has ended");
+  if (session !== endedSessions.value) throw new ApiError(0, "the session has ended");
   const fromNode = response.headers.get("Content-Type")?.includes("json") ?? false;
   reachable.set(fromNode);
   if (!fromNode && response.status === 401)
