@@ -261,7 +261,7 @@ class EnqueueMethods(Generic[P, R]):
 
         A job is this task's if it has its name or an alias, and is in its queue or from its app.
         After `with_options(queue=…)`, it must be in that queue. An app whose own queue is not named
-        after it, such as a tenant's, looks only in that queue and the task's. No task looks in
+        after it, such as a region's, looks only in that queue and the task's. No task looks in
         another queue while workers serve it whose code has the task in a different one.
         Ids can be guessed, so check first that the user may see this job.
 
