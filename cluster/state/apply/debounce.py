@@ -47,7 +47,7 @@ def refusal_of_merge(
         return CreateStatus.TOO_MANY_REQUIREMENTS
     key = job.idempotency_key
     growth = definition_bytes(new.payload, new.partition_key, key, policy, options, None) - job.size
-    growth += string_bytes(job.tenant)  # the digest covers it, so it stays
+    growth += string_bytes(new.tenant)
     refusal = budget.refusal(store, job.queue, 0, growth) if growth > 0 else None
     return None if refusal is None else CreateStatus[refusal.name]
 
@@ -72,6 +72,7 @@ def merge(store: Store, execution: Execution, new: NewJob, policy: RetryPolicy) 
     job.retry = policy
     job.priority = new.priority
     job.partition_key = new.partition_key
+    job.tenant = new.tenant  # the digest covers it, but an edit may have changed it
     job.timeout_ms = new.timeout_ms
     job.options = options
     # A repair of log time would otherwise restart the job's own delay in place of the debounce.
