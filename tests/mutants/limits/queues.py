@@ -257,4 +257,20 @@ RULES = (
         "",
         ["test_the_state_refuses_an_early_claim_for_a_job_that_needs_the_leader"],
     ),
+    Mutant(
+        "staying-run-keeps-its-place",
+        "A run that stays in its worker for a short wait counts against no limit.",
+        "cluster/api/endpoints/durable/watches.py::_is_limited",
+        "return has_limit or ",
+        "return ",
+        ["test_a_loop_holds_nothing_that_its_child_needs"],
+    ),
+    Mutant(
+        "staying-run-ignores-a-paused-limit",
+        "A paused limit stops a loop of short waits.",
+        "cluster/api/endpoints/durable/watches.py::_may_stay",
+        "if usage.paused or ",
+        "if ",
+        ["test_a_loop_leaves_its_worker_when_that_would_not_resume_it"],
+    ),
 )

@@ -186,22 +186,27 @@ async def test_a_loop_that_cannot_get_its_slot_back_goes_on_in_another_worker():
     assert loop.leases == 2
 
 
-@pytest.mark.parametrize("what", ["execution", "queue", "cluster", "quiet", "drain", "stop"])
+@pytest.mark.parametrize(
+    "what", ["execution", "queue", "cluster", "limit", "hold", "quiet", "drain", "stop"]
+)
 async def test_a_loop_leaves_its_worker_when_that_would_not_resume_it(what):
     app = App("shop", version="1")
     elsewhere = task(short.function, name="elsewhere", queue="other")
-    loop = Loop(elsewhere.step, app.task)
+    loop = Loop(elsewhere.step, app.task, limits=[ONE] if what in ("limit", "hold") else None)
     async with (
         VirtualCluster(patience_s=60, temporary_store=False) as cluster,
         Worker(client := cluster.client(), tasks=[elsewhere]),
         Worker(client, tasks=[loop.task], name="w") as worker,
     ):
+        await client.set_limit("one", max_concurrency=1)
         job = await loop.task.submit(client)
         await cluster.advance(seconds=0.5)
         await {
             "execution": lambda: client.pause_execution(job.execution_id),
             "queue": lambda: client.pause_queue("default"),
             "cluster": client.pause_cluster,
+            "limit": lambda: client.pause_limit("one"),
+            "hold": lambda: client.hold_limit("one", HOUR),
             "quiet": lambda: client.quiet_worker("w"),
             "drain": lambda: client.drain_version("shop@1"),
             "stop": worker.stop,
