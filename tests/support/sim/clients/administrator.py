@@ -262,7 +262,9 @@ class BulkAdministrator(Administrator):
             action = await self._read(f"/v1/bulk/{action.bulk_id}", messages.BulkAction)
         if action.changed < count and self.around.limits.refuses and kind in ("move", "retry"):
             raise Abandoned
-        outcome = (action.state, action.matched, action.changed)
+        # Relays report no tags, so the rows of the outbox's client count as possible matches.
+        rows = sum(one.count for one in action.left_alone if one.reason == "in_outbox")
+        outcome = (action.state, action.matched - rows, action.changed)
         expect(f"bulk {kind}", outcome, ("finished", count, count))
 
 

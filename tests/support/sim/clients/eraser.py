@@ -83,7 +83,9 @@ class EraseWorkload:
         erasure = await client.erase_jobs(args={"erasable": customer})
         unchanged = [name for name, one in finished if history.records[name] is one]
         missed = [name for name in unchanged if not history.may_be_gone(name, admitted=False)]
-        if missed and not erasure.warnings:
+        # A warning of nothing but outbox rows excuses no missed job.
+        excuses = [x for x in erasure.warnings if ": rows of outboxes" not in x or ";" in x]
+        if missed and not excuses:
             self.around.violated(f"erase_missed: {missed[:3]} of customer {customer} remain")
         if rng.random() < 0.3:
             await client.compact(wait_ms=0)
