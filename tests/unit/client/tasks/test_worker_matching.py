@@ -142,9 +142,9 @@ async def test_app_gets_neither_the_schedule_nor_the_keys_of_another(cluster):
     blog, shop = sender("blog"), sender("shop")
     own = await use_names(shop)
     await run_briefly(cluster, blog)
-    with pytest.raises(Conflict, match="is taken"):
+    with pytest.raises(Conflict, match="of-app:"):
         await blog.aput_schedule("user-7", Every(MINUTE))
-    with pytest.raises(Conflict, match="is taken"):
+    with pytest.raises(Conflict, match="of-app:"):
         await blog.adelete_schedule("user-7")
     assert await blog.alist_schedules() == []
     with pytest.raises(KeyReused):
