@@ -51,6 +51,7 @@ from timeball.client.api.queues import QueueCalls
 from timeball.client.api.refused_jobs import raise_if_refused
 from timeball.client.api.rescheduling import RescheduleCalls
 from timeball.client.api.tasks import TaskCalls
+from timeball.client.api.tenants import TenantCalls
 from timeball.client.api.versions import VersionCalls
 from timeball.client.api.workers import WorkerCalls
 from timeball.client.api.workflows import WorkflowCalls
@@ -85,6 +86,7 @@ class Client(
     DurableCalls,
     ErasureCalls,
     LimitCalls,
+    TenantCalls,
     NotificationCalls,
     QueueCalls,
     RescheduleCalls,

@@ -33,6 +33,7 @@ SECTIONS = {
     "Control queues, workers and deploys": {
         "queue": Listed("Inspect, pause, drain and limit queues.", "commands.queues"),
         "limits": Listed("Inspect, change and pause named limits.", "commands.named_limits"),
+        "tenant": Listed("List, pause and resume tenants.", "commands.tenants"),
         "workers": Listed("List, quiet, resume and terminate workers.", "commands.workers"),
         "deploy": Listed("Check new code, and apply what it declares.", "commands.deploy"),
         "versions": Listed("List and drain app versions, and move runs.", "commands.versions"),

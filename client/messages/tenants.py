@@ -7,6 +7,8 @@ from uuid import UUID
 
 from msgspec import Meta
 
+from timeball.client.messages.base import Answer
+
 MAX_TENANT = 255
 TenantValue = str | int | UUID | Enum
 """What Python callers may pass as a tenant."""
@@ -16,6 +18,29 @@ DerivedField = Literal["tenant", "priority", "partition_key"]
 
 _UUID_CHARS = 36
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+
+
+class TenantView(Answer, frozen=True):
+    """A tenant that has unfinished jobs, or is paused."""
+
+    tenant: str
+    waiting: int
+    """Its executions that are due, and have no worker."""
+    running: int
+    paused_at: str | None
+
+
+class TenantList(Answer, frozen=True):
+    """The tenants with the most waiting executions, and those that are paused."""
+
+    tenants: list[TenantView]
+
+
+class TenantChanged(Answer, frozen=True):
+    """The result of pausing or resuming a tenant."""
+
+    tenant: str
+    status: Literal["changed", "unchanged"]
 
 
 def tenant_text(value: object) -> str:

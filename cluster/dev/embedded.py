@@ -235,7 +235,8 @@ class EmbeddedNode(Node):
             queue = execution.job.queue
             is_served = has_worker(queue) and not services.state.is_paused(queue)
             may_start = is_served and not waits(execution, services.state.level)
-            return not execution.is_paused and (execution.due_ms > now_ms or may_start)
+            is_paused = execution.is_paused or services.state.is_held_by_tenant(execution)
+            return not is_paused and (execution.due_ms > now_ms or may_start)
 
         for end_ms in (now_ms + _LOOK_MS, MAX_INSTANT_MS):  # listing all buckets sorts them
             for _, bucket in services.state.pending.upto(end_ms):
@@ -290,7 +291,8 @@ class EmbeddedNode(Node):
         """A paused execution is not left to do, unless it is still running."""
         buckets = self.group.state.pending.upto(MAX_INSTANT_MS)
         scheduled = [each for _, bucket in buckets for each in bucket if counts(each)]
-        scheduled = [each for each in scheduled if not each.is_paused]
+        is_held = self.group.state.is_held_by_tenant
+        scheduled = [each for each in scheduled if not (each.is_paused or is_held(each))]
         leased = self.group.state.leased.values()  # a scheduled workflow counts through its steps
         return [*(each for each in leased if each.job.options.workflow is None), *scheduled]
 

@@ -37,6 +37,7 @@ from timeball.cluster.dispatch.declines import Declines
 from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.last_resort import LastResort
 from timeball.cluster.dispatch.leases.tracker import HELD, LeaseTracker
+from timeball.cluster.dispatch.paused_tenants import PausedTenants
 from timeball.cluster.dispatch.recurring.catchup import is_undecided
 from timeball.cluster.dispatch.recurring.planner import Planner
 from timeball.cluster.dispatch.rosters import Rosters
@@ -109,6 +110,7 @@ class Scheduler(SchedulerHooks):
         self._closed = False
         self.workers = WorkerRegistry(context.timers.monotonic_ms)
         self.ready = ReadyWork(RoomBlocked(context.state))
+        self.tenants = PausedTenants(context.state)
         self.last_resort = LastResort(context, self.ready.without_room)
         self.leases = LeaseTracker(context)
         self.limits = QueueLimits(
@@ -159,7 +161,10 @@ class Scheduler(SchedulerHooks):
         """Whether due executions may still be missing from the ready queues."""
         # The API delays its count of a queue's work meanwhile: one that is too low would stop
         # workers.
-        return bool(self._to_load or self._to_refile) or self._firing_to_ms is not None
+        return self._has_steps_left() or self._firing_to_ms is not None
+
+    def _has_steps_left(self) -> bool:
+        return bool(self._to_load or self._to_refile or self.tenants.swept)
 
     def count_items(self) -> int:
         """Count container items, by which the node paces its garbage collection.
@@ -234,6 +239,10 @@ class Scheduler(SchedulerHooks):
             self.declines.applied(touched)
         if self.limits.order.places:
             self.limits.order.discard(touched)
+        if self.tenants.held:
+            self.tenants.forget(touched)
+        if self.tenants.known is not self._state.paused_tenants:
+            self.tenants.follow_state(now_ms)
         self._place(scheduled, now_ms)
         self.limits.applied(touched, queues)
         if self.last_resort.queues or self._state.durable.shortages:  # some queue is short of room
@@ -323,6 +332,8 @@ class Scheduler(SchedulerHooks):
             short_queues = self.ready.without_room.short_queues
             if short_queues:
                 instant = [one for one in instant if one.job.queue not in short_queues]
+            if self._state.paused_tenants:
+                instant = [one for one in instant if not self._state.is_held_by_tenant(one)]
             if self.ready.rosters or self.ready.unlike:
                 instant = [x for x in instant if self.ready.needs(x) == needs_of(x, x.version)]
             elif self.ready.owners:
@@ -394,20 +405,18 @@ class Scheduler(SchedulerHooks):
         """
         is_plain = execution.job.options is NO_OPTIONS and execution.table is None
         if is_plain:
-            return False  # an expiry and a debounce are options, and a pause is in the table
+            # An expiry and a debounce are options, and its own pause is in the table.
+            return bool(self.tenants.known) and self.tenants.hold(execution)
         if self._state.holds_cleanup(execution):
             return True  # the cluster is paused, and a clean-up must not expire meanwhile
         blocker = self._state.debounce_blocker(execution)
         if blocker is not None or self.expirer.watch(execution, now_ms):
             return True
-        if (
-            execution.is_paused
-            and execution.job.options.hold_key
-            and not waits(execution, self._state.level)
-        ):
+        is_paused = execution.is_paused or self.tenants.hold(execution)
+        if is_paused and execution.job.options.hold_key and not waits(execution, self._state.level):
             # The jobs of such a key run in order, so the later ones must wait for the paused one.
             self.limits.order.add(execution)
-        return execution.is_paused
+        return is_paused
 
     def _is_held_back(self, execution: Execution, now_ms: int) -> bool:
         """Whether a due occurrence must wait for the overlap rule or the catch-up rule.
@@ -556,6 +565,8 @@ class Scheduler(SchedulerHooks):
             self.rosters.advance(monotonic_ms)
         if self._to_refile:
             self._refile_step()
+        if self.tenants.swept:
+            self.reschedule(self.tenants.sweep(now_ms, step))
         # This precedes `claims.expire`, which would release a late response instead of sending it.
         self.claims.deliver_due(now_ms)
         more = self._fire(now_ms)
@@ -617,7 +628,7 @@ class Scheduler(SchedulerHooks):
 
     def _arm(self, now_ms: int, monotonic_ms: int, *, soon: bool = False) -> None:
         """Set the timer for the next tick."""
-        if soon or self._to_load or self._to_refile or self.planner.has_due:
+        if soon or self._has_steps_left() or self.planner.has_due:
             self.wake_by(monotonic_ms)
             return
         if self._wakeup is not None and self._wake_at_ms <= monotonic_ms + 1:

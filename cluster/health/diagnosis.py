@@ -26,7 +26,7 @@ from timeball.cluster.state.indexes.named_limits import Obstacle
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.schema.named_limits import Uses
+from timeball.cluster.state.schema.named_limits import Uses, for_tenant
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, PAUSED, QueueSettings
 
 T = TypeVar("T")
@@ -462,6 +462,11 @@ class Diagnosis:
         paused = self._first(queue, self._state.durable.paused.get(queue, {}))
         for execution in dict.fromkeys(paused + self._first(queue, self._acquiring.get(queue, []))):
             yield from self._of_pause_or_tickets(execution)
+        for tenant, jobs in self._first(
+            queue, self._scheduler.tenants.counts.get(queue, {}).items()
+        ):
+            if delay := _of_tenant_pause(self._state, tenant, self._now_ms):
+                yield delay._replace(jobs=jobs)
         for job in self._first(queue, self._state.paused_by_hand(queue)):
             if recurrence := job.recurrence:
                 yield Delay(Cause.SCHEDULE_PAUSED, self._now_ms - recurrence.paused_ms, str(job.id))
@@ -499,6 +504,8 @@ class Diagnosis:
         now_ms = self._now_ms
         if table is not None and table.pause is not None:
             yield Delay(Cause.JOB_PAUSED, now_ms - table.pause.since_ms, str(execution.job.id))
+        if execution in self._scheduler.tenants.held:
+            yield from filter(None, [_of_tenant_pause(self._state, execution.job.tenant, now_ms)])
         for ticket in self._scheduler.limits.gates.tickets.get(execution, {}).values():
             obstacles = _obstacles(self._state, ticket.uses, now_ms)
             yield _of_limits(self._state, obstacles, ticket.order[1], now_ms)
@@ -529,7 +536,10 @@ def of_settings(state: StateMachine, job: Job, due_ms: int, now_ms: int) -> Dela
     """Return the setting that stops every run of a job. Any node can find it."""
     if paused := _of_queue_pause(state, job.queue, due_ms, now_ms):
         return paused
-    delay = _of_limits(state, _obstacles(state, job.options.limits, now_ms), due_ms, now_ms)
+    if paused := _of_tenant_pause(state, job.tenant, now_ms):
+        return paused
+    uses = for_tenant(job.options.limits, job.tenant)
+    delay = _of_limits(state, _obstacles(state, uses, now_ms), due_ms, now_ms)
     # These pass with time, so they do not stop every run.
     return None if delay.is_backlog or delay.cause is Cause.KEY_AT_RATE else delay
 
@@ -547,6 +557,11 @@ def _of_queue_pause(state: StateMachine, queue: str, due_ms: int, now_ms: int) -
     if configured is None or configured.settings.state != PAUSED:
         return None
     return Delay(Cause.QUEUE_PAUSED, now_ms - (configured.paused_ms or due_ms))
+
+
+def _of_tenant_pause(state: StateMachine, tenant: str, now_ms: int) -> Delay | None:
+    paused_ms = state.paused_tenants.get(tenant)
+    return None if paused_ms is None else Delay(Cause.TENANT_PAUSED, now_ms - paused_ms, tenant)
 
 
 def _obstacles(state: StateMachine, uses: Uses, now_ms: int) -> Iterator[Obstacle]:

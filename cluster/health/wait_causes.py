@@ -119,6 +119,11 @@ class Cause(enum.Enum):
         "Resume it with `timeball queue resume`",
         *_INTENDED,
     )
+    TENANT_PAUSED = (
+        "The tenant of {jobs} is paused ({subject})",
+        "Resume it with `timeball tenant resume`, or cancel the jobs",
+        *_INTENDED,
+    )
     LIMIT_PAUSED = (
         "{subject} is paused",
         "Resume it with `timeball limits resume`, or cancel the jobs",

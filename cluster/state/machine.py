@@ -77,6 +77,7 @@ from timeball.cluster.state.features import (
     outbox,
     reactions,
     task_schedules,
+    tenant_pauses,
     workers,
 )
 from timeball.cluster.state.features.bulk import single as single_actions
@@ -126,6 +127,7 @@ FEATURES: Final[Sequence[Feature]] = (
     notifications.FEATURE,
     outbox.FEATURE,
     task_schedules.FEATURE,
+    tenant_pauses.FEATURE,
     reactions.FEATURE,
     workers.FEATURE,
 )
@@ -585,6 +587,15 @@ class StateMachine(StateReader):
         self._expose(store)
         self.halted = None  # nothing remains of the state that may have diverged
         return previous
+
+    @property
+    def paused_tenants(self) -> dict[str, int]:
+        """See `Store.paused_tenants`."""
+        return self._store.paused_tenants
+
+    def is_held_by_tenant(self, execution: Execution) -> bool:
+        """See `Store.is_held_by_tenant`."""
+        return self._store.is_held_by_tenant(execution)
 
     def digest(self) -> str:
         """Return the BLAKE2b hash of a snapshot, in hex. Equal states have equal digests."""

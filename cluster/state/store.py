@@ -184,6 +184,8 @@ class Store:
         """The log time at which a backup was last confirmed; 0 if none was."""
         self.cluster_paused_ms = 0
         """The log time since which the cluster is paused; 0 if it is not."""
+        self.paused_tenants: dict[str, int] = {}
+        """Each with the log time of its pause. It is replaced, so that a reader may keep it."""
         self.erasures = Erasures()
         self.declarations = Declarations()
         self.ended_schedules = EndedSchedules()
@@ -391,6 +393,7 @@ class Store:
             + self.owed_bytes
             + self.api_keys.size
             + _QUEUE_BYTES * len(self.queues)
+            + _SETTING_BYTES * len(self.paused_tenants)
             + _SETTING_BYTES * (len(self.configured) + len(self.instructions))
         )
         if self.notification_rules:
@@ -561,6 +564,12 @@ class Store:
     def is_still(self) -> bool:
         """Return whether the cluster's pause holds its idle leases and its clean-ups."""
         return self.cluster_paused_ms > 0 and self.level >= feature_levels.STILL_PAUSE
+
+    def is_held_by_tenant(self, execution: Execution) -> bool:
+        """Whether its tenant is paused. A clean-up passes, so that a cancellation can finish."""
+        if not self.paused_tenants:
+            return False
+        return execution.job.tenant in self.paused_tenants and not execution.cancel_requested
 
     def holds_cleanup(self, execution: Execution) -> bool:
         """Return whether the time for a waiting execution's clean-up stands still."""

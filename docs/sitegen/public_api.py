@@ -73,7 +73,10 @@ PAGES = {
         "Declared tasks",
         {MESSAGES: "TaskView TaskDefinition TaskLimit NewTaskJob TaskDeclarations DeclaredTask"},
     ),
-    "limits": Page("Limits", {CLIENT: "Limit LimitUse LimitView LimitWait"}),
+    "limits": Page(
+        "Limits and tenants",
+        {CLIENT: "Limit LimitUse LimitView LimitWait TenantView TenantChanged"},
+    ),
     "outbox": Page(
         "Outbox",
         {

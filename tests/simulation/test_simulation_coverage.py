@@ -29,7 +29,7 @@ FORBIDDEN_PAIRS = {
     ("debounce", "schedule"),
 }
 OF_OTHER_FEATURES = {
-    "cluster_pause": {"SetClusterPaused"},
+    "cluster_pause": {"SetClusterPaused", "SetTenantPaused"},
     "deploys": {"Decline", "FollowTasks"},
     "durable": {"RewindLogTime"},
     "named_limits": {"CreateApiKey", "RecordKeyUse", "RevokeApiKey", "DeleteLimit", "Scoped"},

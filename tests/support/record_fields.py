@@ -74,6 +74,7 @@ from timeball.cluster.state.schema.operations import (
     SetBudget,
     SetClusterPaused,
     SetPaused,
+    SetTenantPaused,
     StageLetter,
     StartBulk,
     Succeed,
@@ -261,6 +262,7 @@ def sample_states():
         Audited("ops", "pauseQueue", "t", "t", ConfigureQueue("t", -1, QueueChange("paused")), note)
     )
     busy.apply(SetClusterPaused(True))
+    busy.apply(SetTenantPaused("acme", True))
     busy.apply(Audited("app", "signIn", note=AuditNote(note.retention)))
     others = [durable_state(), limited_state(), requests_state(), copies_state(), erased_state()]
     return [*machines, driver.machine, busy.machine, *others, restored_state()]

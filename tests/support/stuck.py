@@ -290,6 +290,12 @@ async def queue_paused(site):
 
 
 @scenario
+async def tenant_paused(site):
+    await site.client.pause_tenant("acme")
+    return await site.submit(tenant="acme")
+
+
+@scenario
 async def job_paused(site):
     job = await site.submit()
     await job.pause()

@@ -267,6 +267,9 @@ ACTIONS = (
     Action("limits/controls: Clear", S.limit_with_key, LIMIT + "?key=acme",
            "Clear key acme of limit {n}", "Cleared key acme", CONFLICT),
 
+    Action("tenants: verb", S.nothing, "tenants?tenant={n}", "Pause tenant {n}",
+           "Paused tenant {n}.", "was already paused"),
+
     Action("schedules/list: New schedule", S.nothing, "schedules", "New schedule > Create schedule",
            "Created schedule {n}.", "exists: choose another name", {"Name": "{n}", **CALL}),
     Action("schedules/controls: Trigger", S.schedule, SCHEDULE, "Trigger schedule {n}",

@@ -31,8 +31,10 @@ ANY_KEY = Permission(get_args(ApiKeyRole))
 ANY_BUT_BACKUP = Permission(tuple(role for role in ANY_KEY.roles if role != "backup"))
 SUBMIT = Permission(("submit", "admin"))
 WORK = Permission(("work", "admin"))
-# Workers and submitting programs both declare schedules and hold named limits.
+# Workers and submitting programs both declare schedules.
 WORK_OR_SUBMIT = Permission(("submit", "work", "admin"))
+HOLD = Permission(("submit", "work", "operate", "admin"))
+"""For holding a named limit, which programs do after a 429, and people during an incident."""
 READ = Permission(("read", "operate", "admin"))
 READ_OR_SUBMIT = Permission(("submit", "read", "operate", "admin"))
 """For lookups of a single object, which a submitter needs to follow its own jobs."""
@@ -46,6 +48,7 @@ REVEAL = Permission(("submit", "operate", "admin"))
 ADMIN = Permission(("admin",))
 READ_CLUSTER = Permission(("read", "operate", "admin"), cluster_wide=True)
 BACKUP = Permission(("backup", "admin"), cluster_wide=True)
+OPERATE_CLUSTER = Permission(("operate", "admin"), cluster_wide=True)
 ADMIN_CLUSTER = Permission(("admin",), cluster_wide=True)
 
 

@@ -56,6 +56,7 @@ PATHS = {
         Parameter("request_id", Identifier, "The `request_id` in the claim's response.", "path"),
         Parameter("queue", messages.QueueName, "The queue name.", "path"),
         Parameter("task", messages.TaskName, "The name of a task.", "path"),
+        Parameter("tenant", str, "The tenant, percent-encoded.", "path"),
         Parameter("worker", messages.WorkerName, "The name that the worker claims under.", "path"),
         Parameter("version", messages.VersionName, "`APP@VERSION`, such as `shop@1.4`.", "path"),
         Parameter("name", messages.JobName, "The name of the resource.", "path"),
@@ -208,7 +209,9 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
     def own_problems(self) -> list[ErrorReply]:
         """Return the declared errors and the one that the path implies."""
-        may_be_absent = re.search(r"{(?!worker|request_id)", self.path)  # any of those may be named
+        may_be_absent = re.search(
+            r"{(?!worker|request_id|tenant)", self.path
+        )  # any of those may be named
         return _error_replies(*self.problems, *([errors.NotFound] if may_be_absent else []))
 
     def all_problems(self) -> list[ErrorReply]:

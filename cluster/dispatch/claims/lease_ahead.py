@@ -491,7 +491,8 @@ class LeaseAhead:
             if execution.token != lease.token or execution.state not in HELD:
                 continue
             # A lease for the clean-up after a cancellation is still wanted.
-            if execution.is_paused or (execution.cancel_requested and not execution.cleans_up):
+            is_paused = execution.is_paused or self._state.is_held_by_tenant(execution)
+            if is_paused or (execution.cancel_requested and not execution.cleans_up):
                 self._leases.release_undelivered(execution, lease.token)
             else:
                 wanted.append(lease)

@@ -72,4 +72,4 @@ def is_recalled(state: StateMachine, execution: Execution, now_ms: int) -> bool:
             usage = state.limits.usage(limit, key, now_ms)
             if usage.paused or usage.held_until_ms:
                 return True
-    return state.is_paused(execution.job.queue)
+    return state.is_paused(execution.job.queue) or state.is_held_by_tenant(execution)

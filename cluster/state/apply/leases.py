@@ -186,7 +186,7 @@ def _lease(
     if waits(execution, store.level):
         return False
     # The pause may have been committed after the leader chose the execution.
-    if execution.is_paused:
+    if execution.is_paused or store.is_held_by_tenant(execution):
         return False
     # No attempt starts after the deadline. The leader's cancellation may be late, so this makes it.
     if store.deadlines.times and deadlines.cancel_if_overdue(store, execution):

@@ -39,6 +39,7 @@ MAX_STORED_STEPS_BYTES: Final = 256 * 1024
 """These two limit the workflow of a recurring job, which starts within one entry."""
 MAX_RESULT_BYTES: Final = 1_048_576
 MAX_PROGRESS_BYTES: Final = 1_024
+MAX_PAUSED_TENANTS: Final = 10_000
 MAX_KEY_CHARS: Final = 256
 """Idempotency keys, partition keys and request ids."""
 MAX_FINGERPRINT_BYTES: Final = 64

@@ -56,7 +56,7 @@ from timeball.cluster.state.schema.feature_levels import (
     SUPPORTED_LEVEL,
     TENANTS,
 )
-from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
+from timeball.cluster.state.schema.named_limits import PER_TENANT, Allowance, LimitUse
 from timeball.cluster.state.schema.operations import (
     INSTRUCTIONS,
     AdminOperation,
@@ -409,6 +409,17 @@ class Recorder:
             [one] = self.machine.list_executions(queue="single", limit=1).items
             action = operations.ActOnExecution(one.job.id, one.nominal_ms, kind)
             self.apply(self.entries[-1][0] + 1, [action])
+
+    def record_tenants(self) -> None:
+        """Append claims of tenants that are paused or at their limit, and of a job without one."""
+        options = Options(limits=(LimitUse("seats", PER_TENANT),))
+        jobs = [NewJob("tenants", b"", tenant=x, options=options) for x in ("a", "a", "b", "", "")]
+        limit = operations.ConfigureLimit("seats", None, 1)
+        self.apply(self.entries[-1][0] + 1, [SetBudget(Budget()), limit, CreateJobs("", jobs)])
+        found = self.machine.list_executions(queue="tenants", limit=5).items
+        claim = Claim("w0", "", 60_000, [(one.job.id, one.nominal_ms) for one in found])
+        for tenant, paused in (("a", True), ("c", True), ("a", False)):
+            self.apply(self.entries[-1][0] + 1, [operations.SetTenantPaused(tenant, paused), claim])
 
     def record_cluster_pause(self) -> None:
         """Append claims during a pause and after it. It comes last, since it ends paused."""
@@ -1423,6 +1434,7 @@ def main() -> None:
     recorder.record_compaction()
     recorder.record_backups()
     recorder.record_single_actions()
+    recorder.record_tenants()
     recorder.record_cluster_pause()
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
     journal.write_text(base64.encodebytes(content).decode("ascii"), "ascii")

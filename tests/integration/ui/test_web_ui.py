@@ -31,7 +31,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 ONCE = Retry(max_attempts=1)
 YEARLY = Cron("0 3 1 1 *")
 SECTIONS = ("", "queues", "schedules", "executions", "workflows", "dead", "workers", "cluster")
-SECTIONS += ("bulk", "notifications", "limits")
+SECTIONS += ("bulk", "notifications", "limits", "tenants")
 
 
 def markup(field):

@@ -24,6 +24,7 @@ from support.sim.checks.named_limits import NamedLimitsChecker
 from support.sim.checks.previous_success import PreviousSuccesses
 from support.sim.checks.queues import Operator, set_quotas
 from support.sim.checks.run import CheckerClock, ConsensusChecker, judge
+from support.sim.checks.tenant_pauses import TenantPauser
 from support.sim.checks.timetable_events import QUEUE
 from support.sim.checks.timetables import judge_timetables
 from support.sim.checks.witness import Witness, logged_bugs
@@ -275,6 +276,7 @@ class Simulation:
             self._submitters.append(Operator(*self._parts("operator")))
         if plan.cluster_pause:
             self._submitters.append(Maintainer(*self._parts("maintainer")))
+            self._submitters.append(TenantPauser(*self._parts("tenants")))
         if plan.named_limits:
             self._submitters.append(LimitsOperator(*self._parts("limits")))
         if plan.administrator:

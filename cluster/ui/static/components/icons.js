@@ -8,6 +8,7 @@ const PATHS = {
   queues: "M2 4h12M2 8h12M2 12h7",
   audit: "M3.5 1.5h9v13h-9zM6 5h4M6 8h4M6 11h2",
   limits: "M2.6 12.5a6.25 6.25 0 1 1 10.8 0zM8 9.5l2.5-3.5",
+  tenants: "M8 2a2.75 2.75 0 1 0 0 5.5A2.75 2.75 0 0 0 8 2zM2.5 14a5.5 4.5 0 0 1 11 0z",
   schedules: `${CIRCLE}M8 4.5V8l2.5 1.5`,
   executions: "M4.5 2.5v11l8.5-5.5z",
   workflows: "M1.5 6h4v4h-4zM10.5 1.5h4v4h-4zM10.5 10.5h4v4h-4zM5.5 8H8M10.5 3.5H8v9h2.5",

@@ -13,6 +13,7 @@ import { OverviewPage } from "../pages/overview/overview.js";
 import { QueuePage, QueuesPage } from "../pages/queues/queues.js";
 import { SchedulesPage } from "../pages/schedules/list.js";
 import { SchedulePage } from "../pages/schedules/schedule.js";
+import { TenantsPage } from "../pages/tenants.js";
 import { WorkersPage } from "../pages/workers.js";
 import { WorkflowsPage } from "../pages/workflows/list.js";
 import { WorkflowPage } from "../pages/workflows/workflow.js";
@@ -34,6 +35,7 @@ export const SECTIONS = [
   { path: "", name: "Overview", icon: "overview", key: "o", list: OverviewPage },
   { path: "queues", name: "Queues", icon: "queues", key: "q", list: QueuesPage, detail: QueuePage },
   { path: "limits", name: "Limits", icon: "limits", key: "l", list: LimitsPage, detail: LimitPage },
+  { path: "tenants", name: "Tenants", icon: "tenants", key: "t", list: TenantsPage },
   {
     path: "schedules",
     name: "Schedules",

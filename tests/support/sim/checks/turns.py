@@ -34,7 +34,8 @@ class TurnChecker:
 
     def find_violations(self, group, index: int, entry: bytes, applied) -> Iterator[str]:
         scheduler, state = group.dispatcher._scheduler, group.state
-        if scheduler is None or scheduler.is_loading or scheduler.ready.without_room.short_queues:
+        is_off = scheduler is None or scheduler.is_loading or state.paused_tenants
+        if is_off or scheduler.ready.without_room.short_queues:
             self._reset(None)
             return
         changed = [one for one in applied.touched if isinstance(one, Execution)]

@@ -13,6 +13,7 @@ from support.sim.checks.cluster_pause import PauseChecker
 from support.sim.checks.queues import LimitsChecker
 from support.sim.checks.sizes import sizes_add_up
 from support.sim.checks.states import find_violations
+from support.sim.checks.tenant_pauses import find_paused_leases
 from support.sim.checks.turns import TurnChecker
 from support.sim.node import Place, SimNode
 from timeball.cluster.raft.errors import ConsensusError, Corrupted
@@ -68,6 +69,7 @@ class Witness(Observer):
         if not self._run.durable.has_leapt(index, ahead_ms) and ahead_ms > self._run._max_skew_ms:
             lines.append(f"log time: it is {ahead_ms} ms ahead of the true time")
         lines += self._pauses.find_violations(state, index, entry, applied)
+        lines += find_paused_leases(state, index, entry, self._run.history.counts)
         lines += self._turns.find_violations(self._place.node.group, index, entry, applied)
         examined = judge.examined
         lines += judge.find_violations(state, index, entry, applied)

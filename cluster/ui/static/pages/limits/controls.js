@@ -51,9 +51,9 @@ function seen({ name, key, max_concurrency, rate_limit, paused, held_until_at })
 
 /** @param {Api.LimitView} limit */
 export function limitControls(limit) {
-  if (!can("admin")) return null;
+  if (!can("operate")) return null;
   const subject = subjectOf(limit);
-  const edit = dialogButton("Edit", subject, () => editDialog(limit));
+  const edit = can("admin") && dialogButton("Edit", subject, () => editDialog(limit));
   if (!limit.exists) return limit.key === null && edit;
   return [
     limit.paused || limit.held_until_at
@@ -61,7 +61,8 @@ export function limitControls(limit) {
       : actionButton("Pause", subject, () => change(limit, { paused: true }, "Paused")),
     dialogButton("Hold", subject, () => holdDialog(limit)),
     edit,
-    limit.overridden.length > 0 &&
+    can("admin") &&
+      limit.overridden.length > 0 &&
       (limit.key !== null || limit.declared_by) &&
       actionButton("Clear", subject, () => change(limit, { reset: true }, "Cleared")),
   ];

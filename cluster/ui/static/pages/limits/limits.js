@@ -78,7 +78,7 @@ function limitTable(label, { limits, cursor }) {
     { title: "Running", kind: "number", cell: (limit) => tally(limit.running) },
     label === "Keys" && { title: "Used", kind: "number", cell: (limit) => tally(limit.used) },
     { title: "Allowance", kind: "fill wrap optional", cell: allowanceText },
-    can("admin") && { title: "Actions", kind: "actions", cell: limitControls },
+    can("operate") && { title: "Actions", kind: "actions", cell: limitControls },
   ]);
   return [rows, pager(cursor)];
 }

@@ -46,7 +46,7 @@ GRANTED = {
     "|getCluster|getDescription|getIdentity",
     "read": "list(Schedules|Jobs|Executions|Dead|Queues|Checkpoints|Messages)"
     "|checkDeclarations|listTasks|listAudit|listVersions|listLimits|getLimit|listLimitKeys"
-    "|findTaskSchedules|checkWaits|getOtherFleet|previewRetry"
+    "|findTaskSchedules|checkWaits|getOtherFleet|previewRetry|listTenants"
     "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
     "|get(Job|NamedJob|Execution|WaitReason|Delivery|Queue|QueueSlots|Worker|Node|Store)"
     "|searchExecutions|completeNames|getStatistics|groupDead|listFindings|forecastSchedules"
@@ -60,6 +60,7 @@ GRANTED["operate"] = GRANTED["read"] + (
     "|replay(Matching)?Dead|(start|stop)Bulk|endSleep|(pause|drain|resume)Queue|skipNext"
     "|(cancel|delete|pause|resume)Job|(pause|resume|continue)Execution|(cancel|retry)Workflow"
     "|unskip|cancelExecution|runExecutionNow|goOn|retryParked"
+    "|(hold|update)Limit|(pause|resume)Tenant"
 )
 HARMLESS = {"getCluster", "getIdentity", "getDescription", "previewSchedule", *PUBLIC}
 """Endpoints that name no queue, and that a key limited to queues may call."""
@@ -69,7 +70,7 @@ FILTERED |= {"searchExecutions", "completeNames", "getStatistics", "groupDead", 
 FILTERED |= {"listBulk", "listWorkflows", "listWorkers", "listWorkerExecutions"}
 FILTERED |= {"forecastSchedules"}
 FILTERED |= {"listTasks", "listVersions", "listLimits", "listNotificationRules"}
-FILTERED |= {"listAudit"}
+FILTERED |= {"listAudit", "listTenants"}
 SECRET = "classified"
 """Part of the name of the foreign queue, and of its payloads, workers and errors."""
 
@@ -79,7 +80,7 @@ each_endpoint = pytest.mark.parametrize("endpoint", ENDPOINTS, ids=lambda endpoi
 
 async def populate(nodes: AuthNodes) -> dict[str, str]:
     """Fill a queue with a dead letter, a lease and a recurring job, and return their ids."""
-    job = {"queue": SECRET, "payload": SECRET, "retry": {"max_attempts": 1}}
+    job = {"queue": SECRET, "tenant": SECRET, "payload": SECRET, "retry": {"max_attempts": 1}}
     claim = {"queue": SECRET, "worker": SECRET, "lease_ms": 600_000, "tags": ["version:shop@1"]}
     ended = await nodes.admin("POST", "/v1/workflows", {"steps": {SECRET: job}})
     await nodes.admin("POST", f"/v1/workflows/{ended['workflow_id']}/cancel")
@@ -107,6 +108,7 @@ async def populate(nodes: AuthNodes) -> dict[str, str]:
     later = {"schedule": {"type": "after", "delay_ms": 600_000}}
     delayed = await nodes.admin("POST", "/v1/jobs", job | later)
     await nodes.admin("POST", "/v1/jobs", job)
+    await nodes.admin("POST", f"/v1/tenants/{SECRET}-too/pause")
     return {
         "parked": await park(nodes, SECRET, SECRET),
         "delayed": delayed["execution_id"],
@@ -232,7 +234,7 @@ CALLERS = [
     if caller == "owner" or re.fullmatch(ONLY_FOR_PEOPLE, endpoint.id)
 ]
 UNDONE_FIRST = {
-    "resume(Job|Execution|Queue|Cluster)": "pause",
+    "resume(Job|Execution|Queue|Cluster|Tenant)": "pause",
     "resumeWorker": "quiet",
     "resumeVersion": "drain",
 }

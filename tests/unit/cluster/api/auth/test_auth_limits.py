@@ -205,3 +205,19 @@ async def test_outbox_row_with_another_limit_does_not_fail_the_rows_beside_it():
     rows = [{"key": name[0] * 32, "job": job_with(name)} for name in (SECRET, "own-1")]
     reply = await nodes.ask(key, "POST", "/v1/outbox/send", {"rows": rows, "seen_index": 0})
     assert [each["status"] for each in reply.body["results"]] == ["refused", "accepted"]
+
+
+@virtual
+async def test_operator_holds_and_pauses_a_key_but_changes_no_allowance():
+    nodes, _ = await start()
+    key = await nodes.create_key("on-call", "operate")
+
+    async def ask(method, tail="", **body):
+        return await nodes.ask(key, method, f"/v1/limits/own-1{tail}", {"key": "acme", **body})
+
+    assert (await ask("POST", "/hold", delay_ms=60_000)).body["held_until_at"]
+    assert (await ask("PATCH", paused=True)).body["paused"]
+    for change in ({"max_concurrency": 99}, {"rate_limit": None}, {"reset": True}):
+        assert (await ask("PATCH", paused=False, **change)).status == 403
+    view = (await ask("PATCH", paused=False)).body
+    assert (view["paused"], view["held_until_at"], view["max_concurrency"]) == (False, None, 9)
