@@ -290,7 +290,7 @@ ACTIONS = (
     Action("schedules/schedule: Edit", S.schedule, SCHEDULE, "Edit schedule > Save",
            "Saved schedule", "was 0 0 1 1 *, is now 0 0 2 1 *", {"Expression": "0 0 2 1 *"}),
     Action("schedules/schedule: Edit", S.schedule, SCHEDULE, "Edit arguments > Save",
-           "Saved the arguments", "was 1, is now 2", {"Arguments": '{"size": 2}'}),
+           "Saved the arguments", "was 1, is now 2", {"Arguments": '{{"size": 2}}'}),
     Action("schedules/schedule: Edit", S.schedule, SCHEDULE, "Edit arguments > Save", "Saved",
            "Arguments: was", {"Arguments": '{{"size": 2}}'}),
     Action("schedules/schedule: Cancel schedule", S.schedule, SCHEDULE,
