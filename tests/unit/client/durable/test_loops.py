@@ -6,6 +6,8 @@ from datetime import timedelta
 
 import pytest
 
+from support.auth_nodes import AuthNodes
+from support.raft_harness import virtual
 from support.tasks.replays import HOUR
 from timeball.client import App, Limit, ReceiveTimeout, Retry, Worker, current_execution, task
 from timeball.client.durable.replay.idleness import MIN_CHECKPOINTS
@@ -265,3 +267,17 @@ async def test_a_time_limit_around_a_loop_expires_on_time(limit):
 
     async with serving(loop, slots=1) as (_, client, _):
         assert await (await loop.submit(client)).result(wait_ms=2 * HOUR) in (9, 10)
+
+
+@virtual
+async def test_a_loop_goes_on_through_a_failover():
+    nodes = await AuthNodes("abc").start()
+    await nodes.serving()
+    client = nodes.client()
+    loop = Loop()
+    async with Worker(client, tasks=[loop.task, short]):
+        job = await loop.task.submit(client)
+        await nodes.wait(lambda: loop.rounds >= 5)
+        nodes.kill(next(name for name, node in nodes.nodes.items() if node.group.serving))
+        assert await job.result() == [*range(ROUNDS)]
+    assert loop.leases <= 3
