@@ -1,0 +1,172 @@
+"""One tenant floods a Django application, and is paused, cancelled and erased through a failover.
+
+At full size, on a quiet machine:
+
+    FLOOD_JOBS=100000 FLOOD_TENANTS=1000 pytest -s tests/integration/outbox/test_tenant_flood.py
+"""
+
+import asyncio
+import os
+import re
+import sys
+from bisect import bisect
+from collections import Counter
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from support.api_keys import ADMIN, APP, ON_CALL, WORKER
+from support.personal_data import backup_contains, contains
+from support.real_clusters import RealCluster
+
+JOBS = int(os.environ.get("FLOOD_JOBS", "3000"))
+TENANTS = int(os.environ.get("FLOOD_TENANTS", "30"))
+SLOTS = 4
+SECRET, KEPT = "Ada1815@example.com", "Bob1900@example.com"
+PROJECT = Path(__file__).with_name("project")
+SCRIPT = PROJECT / "crm_tasks.py"
+
+pytestmark = pytest.mark.timeout(300 + JOBS // 50)
+
+
+class Site:
+    """Runs the programs of the project, each with the least key that it needs."""
+
+    def __init__(self, cluster, database, directory):
+        self.cluster, self.database, self.directory = cluster, database, directory
+
+    async def start(self, key, *words, **streams):
+        variables = {
+            "PYTHONPATH": str(PROJECT),
+            "DJANGO_SETTINGS_MODULE": "crm_settings",
+            "DATABASE": self.database,
+        }
+        environment = key.environment(self.cluster.urls) | variables
+        return await asyncio.create_subprocess_exec(
+            sys.executable, *map(str, words), cwd=self.directory, env=environment, **streams
+        )
+
+    async def run(self, key, *words, codes=(0,)):
+        streams = {"stdout": asyncio.subprocess.PIPE, "stderr": asyncio.subprocess.STDOUT}
+        process = await self.start(key, *words, **streams)
+        output = (await process.communicate())[0].decode()
+        assert process.returncode in codes, output
+        return output
+
+    async def timeball(self, key, command, codes=(0,)):
+        return await self.run(key, "-m", "timeball.client.cli", *command.split(), codes=codes)
+
+    @asynccontextmanager
+    async def working(self):
+        await self.run(APP, "-m", "django", "migrate")
+        command = f"-m django timeball_worker crm_tasks --concurrency {SLOTS} --prefetch 0"
+        with (self.directory / "worker.log").open("wb") as log:
+            worker = await self.start(WORKER, *command.split(), stdout=log, stderr=log)
+        try:
+            yield
+        finally:
+            worker.kill()
+            await worker.wait()
+
+    def runs(self):
+        """Return the tenant, the job's id and the token of each run so far."""
+        path = self.directory / "runs"
+        lines = path.read_text().split("\n")[:-1] if path.exists() else []
+        return [(tenant, int(job), int(token)) for tenant, job, token in map(str.split, lines)]
+
+    def rows(self, condition):
+        with psycopg.connect(self.database) as connection:
+            sql = f"SELECT count(*) FROM timeball_outbox WHERE {condition}"
+            return connection.execute(sql).fetchone()[0]
+
+
+async def until(holds):
+    while not holds():  # noqa: ASYNC110 (other processes change it)
+        await asyncio.sleep(0.2)
+
+
+def waits_for_flood(runs):
+    """For each job of another tenant, count the flood's leases between its creation and its own."""
+    of_flood = sorted(token for tenant, _, token in runs if tenant == "flood")
+    by_tenant = {}
+    waits = []
+    for tenant, job, token in sorted(runs, key=lambda run: run[2]):
+        if tenant != "flood":
+            # A tenant's second job waits for its first, which is no wait for the flood.
+            since = max(job, by_tenant.get(tenant, 0))
+            waits.append(bisect(of_flood, token) - bisect(of_flood, since))
+            by_tenant[tenant] = token
+    return waits
+
+
+async def test_flood_delays_nobody_and_leaves_no_trace(database, tmp_path):
+    (tmp_path / "cluster").mkdir()
+    cluster = RealCluster.in_directory(tmp_path / "cluster")
+    site = Site(cluster, database, tmp_path)
+    async with cluster, ADMIN.client(cluster.urls) as client, site.working():
+        await site.run(APP, SCRIPT, "upload", "kept", KEPT, 1)
+        await until(lambda: len(site.runs()) == 3)
+        await site.run(APP, SCRIPT, "upload", "flood", SECRET, JOBS)
+        await site.run(APP, SCRIPT, "sign_up", TENANTS - 2)
+        expected = 3 * (TENANTS - 1)
+        await until(lambda: sum(run[0] != "flood" for run in site.runs()) >= expected)
+        await client.pause_tenant("flood")
+        waits = waits_for_flood(site.runs())
+        print("jobs of the flood that others waited for:", sorted(Counter(waits).items()))
+        assert max(waits) <= 1 + SLOTS
+        others = [x for x in site.runs() if x[0] != "flood"]
+        kept = await client.erase_jobs(tenant="kept", dry_run=True)
+
+        started = await client.start_bulk("cancel", tenant="flood")
+        await cluster.kill(former_leader := await cluster.leader())
+        cancelled = await client.wait_for_bulk(started.bulk_id)
+        assert cancelled.state == "finished"
+        assert cancelled.changed > JOBS // 10, "the flood has ended by itself: raise FLOOD_JOBS"
+        # Its running jobs may have succeeded, and so have added follow-ups.
+        while (await client.preview_bulk("cancel", tenant="flood")).changed:
+            await site.timeball(ON_CALL, "job cancel --tenant flood --yes")
+        output = await site.timeball(ADMIN, "job erase --tenant flood --yes", codes=(1,))
+        assert re.search(r"schedule +\d+ +default\.sync-flood +active", output)
+        await site.run(APP, SCRIPT, "close_account", "flood")
+        await site.timeball(ADMIN, "job erase --tenant flood --yes")
+        await client.resume_tenant("flood")
+        await cluster.restart(former_leader)
+        await site.timeball(ADMIN, "cluster compact")
+
+        for node in cluster.names:
+            async with ADMIN.client(cluster.url(node)) as own:
+                found = own.search_executions(tenant="flood", consistency="strong")
+                assert [each async for each in found] == []
+                await own.backup(backup := tmp_path / "backup", overwrite=True)
+            assert (backup_contains(backup, SECRET), backup_contains(backup, KEPT)) == (False, True)
+        files = [path for path in (tmp_path / "cluster").rglob("*") if path.is_file()]
+        assert [path for path in files if contains(path.read_bytes(), SECRET)] == []
+        assert site.rows("body IS NOT NULL") == 0
+        assert await client.erase_jobs(tenant="kept", dry_run=True) == kept
+        left = [each async for each in client.search_executions(state="succeeded")]
+        assert {int(each.job_id) for each in left} == {job for _, job, _ in others}
+
+
+async def test_cancel_of_an_import_fails_while_a_part_is_in_the_outbox(database, tmp_path):
+    (tmp_path / "cluster").mkdir()
+    cluster = RealCluster.in_directory(tmp_path / "cluster")
+    site = Site(cluster, database, tmp_path)
+    async with cluster, ADMIN.client(cluster.urls) as client, site.working():
+        # The rows wait for room, however fast the relay is.
+        await client.update_queue("default", max_pending=100)
+        await client.pause_queue("default")
+        await site.run(APP, SCRIPT, "upload", "flood", SECRET, 1_000)
+        await until(lambda: site.rows("state = 'pending'") <= 901)
+        cancel = "job cancel --arg import_id=import-1 --yes"
+        assert "901 jobs that may match still wait" in await site.timeball(ON_CALL, cancel, (1,))
+        await site.timeball(ON_CALL, "job cancel --tenant other --yes")
+
+        await cluster.kill(await cluster.leader())
+        output = await site.timeball(ADMIN, "job erase --tenant flood --yes", codes=(1,))
+        assert re.search(r"\d+ pending in ", output)
+        await site.timeball(APP, "outbox discard --tenant flood")
+        await site.timeball(ON_CALL, cancel)
+        await site.timeball(ADMIN, "job erase --tenant flood --yes")
+        assert (site.rows("body IS NOT NULL"), site.runs()) == (0, [])
