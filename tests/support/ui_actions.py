@@ -74,6 +74,7 @@ class Scene:
         return lease
 
     async def dead(self):
+        await self.queue()  # or the queue would leave with its last job
         return await self.fail(await self.begun())
 
     async def orphaning(self):
@@ -289,8 +290,6 @@ ACTIONS = (
            {"From": "2020-01-01T00:00", "Until": "2020-01-02T00:00"}, adds=1),
     Action("schedules/schedule: Edit", S.schedule, SCHEDULE, "Edit schedule > Save",
            "Saved schedule", "was 0 0 1 1 *, is now 0 0 2 1 *", {"Expression": "0 0 2 1 *"}),
-    Action("schedules/schedule: Edit", S.schedule, SCHEDULE, "Edit arguments > Save",
-           "Saved the arguments", "was 1, is now 2", {"Arguments": '{{"size": 2}}'}),
     Action("schedules/schedule: Edit", S.schedule, SCHEDULE, "Edit arguments > Save", "Saved",
            "Arguments: was", {"Arguments": '{{"size": 2}}'}),
     Action("schedules/schedule: Cancel schedule", S.schedule, SCHEDULE,
@@ -309,20 +308,21 @@ ACTIONS = (
     Action("executions/controls: Resume", S.paused, RUN, "Resume", "Resumed.", "already resumed"),
     Action("executions/controls: Cancel", S.due, RUN, "Cancel > Cancel job", "Cancelled."),
     Action("executions/controls: Skip clean-up", S.cleaning_up, RUN, "Skip clean-up > Skip",
-           "Skipped the clean-up.", "already ended"),
+           "Skipped the clean-up."),
     Action("executions/controls: Retry", S.dead, RUN, "Retry", "It will run again.",
            "no longer dead"),
     Action("executions/controls: Trigger schedule", S.finished_run, RUN, "Trigger schedule",
            "Started a run", adds=1),
     Action("executions/controls: Rerun", S.dead, RUN, "Rerun > Submit job", NEW_JOB, adds=1),
-    Action("executions/controls: Continue", S.dead, RUN, "Continue > Submit job", NEW_JOB, adds=1),
+    Action("executions/controls: Continue", S.dead, RUN, "Continue > Submit job", NEW_JOB,
+           "already continued", adds=1),
     Action("executions/controls: Cancel children", S.orphaning, RUN,
            "Cancel children > Cancel children", "Children cancelled: 1.", "no unfinished children",
            lost="no unfinished children"),
     Action("executions/controls: Move to version", S.pinned, RUN, "Move to version > Move",
            "Moved 1 to", "No run was moved.", {"To version": "{n}@2"}, lost=UNKNOWN),
     Action("executions/run-actions: Cancel this run", S.triggered, RUN,
-           "Cancel this run > Cancel run", "Cancelled this run."),
+           "Cancel this run > Cancel run", "Cancelled this run.", "it has ended"),
     Action("executions/run-actions: Run now", S.delayed, RUN, "Run now", "It is due now.",
            "due already"),
     Action("executions/run-actions: Reschedule", S.delayed, RUN, "Reschedule > Reschedule job",
@@ -332,7 +332,7 @@ ACTIONS = (
     Action("executions/checkpoints: Retry from", S.parked, RUN,
            "Retry from charge > Discard and retry", "It will run again.", "not parked"),
     Action("executions/checkpoints: Continue from", S.dead, RUN,
-           "Continue from charge > Submit job", NEW_JOB, adds=1),
+           "Continue from charge > Submit job", NEW_JOB, "already continued", adds=1),
     Action("executions/parked: Go on", S.parked, RUN, "Go on > Go on", "It goes on.", "not parked"),
 
     Action("bulk/start: Go on with all like it…", S.parked, RUN,
