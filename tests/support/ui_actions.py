@@ -158,8 +158,8 @@ class Scene:
         await self.post(f"queues/{self.name}/drain")
 
     async def overridden_queue(self):
-        declared = {"name": self.name, "max_concurrency": 2}
-        await self.post("queues", app=self.name, queues=[declared])
+        declared = {"queue": self.name, "app": self.name, "limits": {"max_concurrency": 2}}
+        await self.post("queues", queues=[declared])
         await self.queue()
 
     async def limit(self, **change):
