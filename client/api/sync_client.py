@@ -309,6 +309,7 @@ class SyncClient:
 
     worker = blocking(Client.worker)
     workers = iterating(Client.workers)
+    blocked_workers = iterating(Client.blocked_workers)
     worker_executions = iterating(Client.worker_executions)
     describe_worker = blocking(Client.describe_worker)
     cancellations = blocking(Client.cancellations)

@@ -41,6 +41,20 @@ class WorkerCalls(BaseClient):
                 yield worker
 
     @facts.reads()
+    async def blocked_workers(
+        self, *, page_size: int = 100
+    ) -> AsyncIterator[messages.WorkerDetails]:
+        """Iterate over the names that have an instruction but no worker.
+
+        A worker that starts with one gets no jobs, or exits, until `resume_worker`.
+        """
+        path = "/v1/blocked-workers"
+        query = {"limit": page_size}
+        async for page in self._pages(path, messages.BlockedWorkerList, query, consistency=None):
+            for worker in page.workers:
+                yield worker
+
+    @facts.reads()
     async def worker_executions(
         self,
         name: str,
@@ -65,6 +79,7 @@ class WorkerCalls(BaseClient):
         host: str = "",
         version: str = "",
         store_problem: messages.StoreProblem | None = None,
+        stopping: bool = False,
         is_new: bool = False,
         timeout_ms: Duration | None = None,
     ) -> messages.WorkerRegistered:
@@ -73,7 +88,11 @@ class WorkerCalls(BaseClient):
         `is_new` says that it has just started, so the parked runs of its queues are tried again.
         """
         body = messages.WorkerDescription(
-            queues=list(queues), host=host, version=version, store_problem=store_problem
+            queues=list(queues),
+            host=host,
+            version=version,
+            store_problem=store_problem,
+            stopping=stopping,
         )
         path = f"/v1/workers/{segment(name)}"
         reply = messages.WorkerRegistered
@@ -121,15 +140,15 @@ class WorkerCalls(BaseClient):
 
     @facts.changes()
     async def terminate_worker(self, name: str) -> messages.WorkerDetails:
-        """Make a worker stop claiming, finish its work and exit, as on SIGTERM.
+        """Make a worker exit as on SIGTERM: jobs that outlast its grace period are cut off.
 
-        The instruction lasts until `resume_worker`, or for a day.
+        A worker that starts with this name exits too, until `resume_worker`, or for a day.
         """
         return await self._instruct(name, "terminate")
 
     @facts.changes()
     async def resume_worker(self, name: str) -> messages.WorkerDetails:
-        """Clear a worker's instruction. This does not restart a worker that has exited."""
+        """Clear a worker's instruction. A worker that has begun to exit still exits."""
         return await self._instruct(name, "resume")
 
     async def _instruct(self, name: str, verb: str) -> messages.WorkerDetails:

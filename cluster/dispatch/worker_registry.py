@@ -51,6 +51,7 @@ class Presence:
         self.host = ""
         self.version = ""
         self.concurrency = 0
+        self.is_stopping = False
         self.own_queues: dict[str, str] | None = None
         """See `ServedQueue`. None until it has described itself in this term."""
         self.reports_own_queues = False

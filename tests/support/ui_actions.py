@@ -181,6 +181,9 @@ class Scene:
         await self.due()
         await self.claim()
 
+    async def blocked_name(self):
+        await self.post(f"workers/{self.name}/terminate")
+
     async def quiet_worker(self):
         await self.worker()
         await self.post(f"workers/{self.name}/quiet")
@@ -374,7 +377,8 @@ ACTIONS = (
     Action("workers: Quiet", S.worker, "workers", "Quiet worker {n}", "gets no more executions"),
     Action("workers: Resume", S.quiet_worker, "workers", "Resume worker {n}", "may claim again"),
     Action("workers: Terminate", S.worker, "workers", "Terminate worker {n} > Terminate",
-           "will exit"),
+           "Told worker {n} to exit."),
+    Action("workers: Unblock", S.blocked_name, "workers", "Unblock worker {n}", "may start again"),
     Action("versions: Drain", S.pinned, "workers", "Drain version {n}@1", "jobs that need it"),
     Action("versions: Resume", S.draining_version, "workers", "Resume version {n}@1", "any job"),
     Action("versions: Move runs", S.pinned, "workers", "Move runs version {n}@1 > Move",

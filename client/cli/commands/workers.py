@@ -30,6 +30,14 @@ def list_workers(cli: CliContext, queue: str | None, limit: int) -> None:
 
 
 @workers.command()
+@limit_option(1_000, "rows")
+@with_client
+def blocked(cli: CliContext, limit: int) -> None:
+    """List the names that have an instruction but no worker. `workers resume` lifts the block."""
+    cli.show(cli.collect(Client.blocked_workers, limit), _blocked_table)
+
+
+@workers.command()
 @click.argument("name")
 @limit_option(1_000, "rows")
 @with_reading_client
@@ -59,9 +67,10 @@ def quiet(cli: CliContext, name: str) -> None:
 @click.argument("name")
 @with_client
 def terminate(cli: CliContext, name: str) -> None:
-    """Make worker NAME finish its current jobs and exit, as on SIGTERM.
+    """Make worker NAME exit, as on SIGTERM. Jobs that outlast its --grace are cut off.
 
-    For a day, a worker that starts with the same name exits too, until `workers resume`.
+    To let them finish, quiet it first. For a day, a worker that starts with the same name exits
+    too, until `workers resume`.
     """
     _show_instructed(cli, cli.call(lambda client: client.terminate_worker(name)))
 
@@ -82,6 +91,7 @@ def _show_instructed(cli: CliContext, response: WorkerDetails) -> None:
 
 @output.table_of(optional=("version", "host", "last seen", "tasks"))
 def _table(view: WorkerView) -> output.Row:
+    state = "stopping" if view.stopping else view.instruction or "active"
     return {
         "worker": view.name,
         "host": view.host,
@@ -90,8 +100,13 @@ def _table(view: WorkerView) -> output.Row:
         "tasks": view.tasks,
         "running": f"{view.running}/{view.concurrency}" if view.concurrency else view.running,
         "last seen": view.last_seen_at,
-        "state": (view.instruction or "active") + (f", {view.stuck} stuck" if view.stuck else ""),
+        "state": state + (f", {view.stuck} stuck" if view.stuck else ""),
     }
+
+
+@output.table_of()
+def _blocked_table(view: WorkerDetails) -> output.Row:
+    return {"worker": view.name, "instruction": view.instruction, "since": view.instructed_at}
 
 
 def _format_details(view: WorkerDetails) -> str:

@@ -1,7 +1,7 @@
 /** The workers that the leader has heard from, what each is running, and their instructions. */
 
 import { actionButton, dialogButton, formDialog } from "../components/actions.js";
-import { empty, loaded, PageHeader } from "../components/layout.js";
+import { Card, empty, loaded, PageHeader } from "../components/layout.js";
 import { reportedProgress } from "../components/progress.js";
 import { pager, table } from "../components/table.js";
 import { ago, badge, tags, taskName } from "../components/values.js";
@@ -11,7 +11,7 @@ import { html } from "../lib/html.js";
 import { usePoll } from "../lib/polling.js";
 import { href } from "../lib/router.js";
 import { canOnCluster } from "../lib/session.js";
-import { now, toMs } from "../lib/time.js";
+import { DAY, dateTime, now, toMs } from "../lib/time.js";
 import { Versions } from "./versions.js";
 
 const SHOWN_EXECUTIONS = 4;
@@ -23,7 +23,32 @@ export function WorkersPage({ query: { cursor } }) {
   return html`
     <${PageHeader} title="Workers" />
     <${Versions} />
-    <div class="card">${loaded(polled, (list) => [workerTable(list.workers), pager(list.cursor)])}</div>`;
+    <div class="card">${loaded(polled, (list) => [workerTable(list.workers), pager(list.cursor)])}</div>
+    ${canOnCluster("read") && html`<${BlockedNames} />`}`;
+}
+
+/** The names that have an instruction but no worker. A worker that exits at its start is only here. */
+function BlockedNames() {
+  /** @type {import("../lib/polling.js").Polled<Api.BlockedWorkerList>} */
+  const { data } = usePoll(() => get("v1/blocked-workers", { limit: 100 }), []);
+  if (!data?.workers.length) return null;
+  return html`<${Card} title="Blocked names">
+    ${table("Blocked names", data.workers, (worker) => worker.name, [
+      { title: "Name", cell: (worker) => worker.name },
+      {
+        title: "A worker that starts with it",
+        kind: "fill below",
+        cell: ({ instruction }) => (instruction === "terminate" ? "Exits at once" : "Gets no jobs"),
+      },
+      {
+        title: "Until",
+        kind: "optional",
+        cell: ({ instructed_at: at }) => at && dateTime(toMs(at) + DAY),
+      },
+      canOnCluster("admin") && { title: "Actions", kind: "actions", cell: unblockButton },
+    ])}
+    ${data.cursor && html`<p class="body muted">There are more: run <code>timeball workers blocked</code>.</p>`}
+  <//>`;
 }
 
 /** @param {Api.WorkerView[]} workers */
@@ -42,8 +67,8 @@ function workerTable(workers) {
     },
     {
       title: "State",
-      cell: ({ instruction, stuck }) =>
-        html`${badge(instruction === "terminate" ? "terminating" : (instruction ?? "active"))}${stuck ? badge(`${stuck} stuck`, "bad") : ""}`,
+      cell: ({ instruction, stopping, stuck }) =>
+        html`${badge(stopping || instruction === "terminate" ? "terminating" : (instruction ?? "active"))}${stuck ? badge(`${stuck} stuck`, "bad") : ""}`,
     },
     {
       title: "Queues",
@@ -82,27 +107,48 @@ function runningNow({ name, executions, running }) {
   ];
 }
 
-/** @param {Api.WorkerView} worker */
-function controls({ name, instruction }) {
-  const subject = `worker ${name}`;
-  const instruct = (/** @type {string} */ verb, /** @type {string} */ outcome) => async () => {
+/**
+ * @param {string} name
+ * @param {"quiet" | "terminate" | "resume"} verb
+ * @param {string} report
+ */
+function instruct(name, verb, report) {
+  return async () => {
     await send("POST", path`v1/workers/${name}/${verb}`);
-    return `Worker ${name} ${outcome}.`;
+    return report;
   };
+}
+
+/** @param {{name: string}} worker */
+function unblockButton({ name }) {
+  const report = `A worker named ${name} may start again.`;
+  return actionButton("Unblock", `worker ${name}`, instruct(name, "resume", report));
+}
+
+/** @param {Api.WorkerView} worker */
+function controls({ name, instruction, stopping }) {
+  // Nothing keeps a worker that has begun to exit.
+  if (stopping || instruction === "terminate") return instruction && unblockButton({ name });
+  const subject = `worker ${name}`;
   const terminateDialog = () =>
     formDialog(
       {
         title: `Terminate worker ${name}?`,
         confirm: "Terminate",
         danger: true,
-        submit: instruct("terminate", "will exit"),
+        submit: instruct(name, "terminate", `Told worker ${name} to exit.`),
       },
-      html`<p>It finishes what it is running, and exits. So does any worker with this name for a day, unless you resume it.</p>`,
+      html`<p>It exits as on SIGTERM. <strong>Jobs that outlast its grace period are cut off,</strong> and another worker gets them. To let them finish, quiet it first.</p>
+        <p>For a day, any worker that starts with this name exits too, unless you unblock it on this page.</p>`,
     );
   return [
     instruction
-      ? actionButton("Resume", subject, instruct("resume", "may claim again"))
-      : actionButton("Quiet", subject, instruct("quiet", "gets no more executions")),
-    instruction !== "terminate" && dialogButton("Terminate", subject, terminateDialog),
+      ? actionButton("Resume", subject, instruct(name, "resume", `Worker ${name} may claim again.`))
+      : actionButton(
+          "Quiet",
+          subject,
+          instruct(name, "quiet", `Worker ${name} gets no more executions.`),
+        ),
+    dialogButton("Terminate", subject, terminateDialog),
   ];
 }

@@ -142,7 +142,7 @@ CLIENT = {
     " confirm_backup create dead dead_groups executions findings forecast_schedules identity jobs"
     " limits members names new_request_id node_statuses notification_rules purge_matching queues"
     " repair_time replay_matching reset_stores schedules search_executions search_page statistics"
-    " take_snapshot tasks versions workers workflows": lambda w: given(),
+    " take_snapshot tasks versions workers blocked_workers workflows": lambda w: given(),
     "cancel cancel_execution execution job pause_execution resume_execution run_now update_job"
     " wait_reason": lambda w: given(w.job("delayed").id),
     "checkpoints erase_jobs rerun retry_execution unread_messages wait": lambda w: given(

@@ -11,6 +11,7 @@ from click.testing import CliRunner
 
 from timeball.client import Client, SyncClient, Worker
 from timeball.client.cli import main
+from timeball.client.testing import VirtualCluster
 
 CLAIMS = "/v1/claims"
 BEAT = "/v1/executions/heartbeat"
@@ -162,3 +163,28 @@ def test_cli_sends_worker_instructions_and_shows_them(kit, verb) -> None:
         assert "quiet" in shown.output
         result = CliRunner().invoke(main, ["workers", verb, "w 1", "--json"], env=env)
         assert json.loads(result.output) == {**INSTRUCTED, "warnings": []}
+
+
+async def test_terminated_worker_is_listed_as_stopping_and_its_name_as_blocked_afterwards() -> None:
+    async def slow(context) -> None:
+        await asyncio.sleep(50)
+
+    async with VirtualCluster(temporary_store=False) as cluster:
+        client = cluster.client()
+        await client.create(payload=None)
+        async with Worker(cluster.client(), "default", slow, name="w"):
+            await cluster.advance(seconds=1)
+            await client.terminate_worker("w")
+            await cluster.advance(seconds=5)
+            assert [one async for one in client.blocked_workers()] == []
+            (warning,) = (await client.resume_worker("w")).warnings
+            assert "has begun to exit" in warning
+            assert [(x.instruction, x.stopping) async for x in client.workers()] == [(None, True)]
+            await client.terminate_worker("w")
+            await cluster.advance(seconds=20)
+        await client.quiet_worker("x")
+        assert [one async for one in client.workers()] == []
+        blocked = [(x.name, x.instruction) async for x in client.blocked_workers(page_size=1)]
+        assert blocked == [("w", "terminate"), ("x", "quiet")]
+        await client.resume_worker("w")
+        assert [one.name async for one in client.blocked_workers()] == ["x"]

@@ -47,7 +47,7 @@ GRANTED = {
     "read": "list(Schedules|Jobs|Executions|Dead|Queues|Checkpoints|Messages)"
     "|checkDeclarations|listTasks|listAudit|listVersions|listLimits|getLimit|listLimitKeys"
     "|findTaskSchedules|checkWaits|getOtherFleet|previewRetry|listTenants"
-    "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
+    "|list(Blocked)?Workers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
     "|get(Job|NamedJob|Execution|WaitReason|Delivery|Queue|QueueSlots|Worker|Node|Store)"
     "|searchExecutions|completeNames|getStatistics|groupDead|listFindings|forecastSchedules"
     "|getReply|readStream|(preview|list|get)Bulk|listNotificationRules|listMembers"
