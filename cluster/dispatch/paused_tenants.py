@@ -4,10 +4,12 @@ A job that comes due during the pause is never made ready. After a pause or a re
 the due jobs has the scheduler place that tenant's again. Until then the state refuses their leases.
 """
 
+# Compiled with mypyc.
+
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import chain, islice
+from itertools import islice
 
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.counts import add_count
@@ -54,7 +56,11 @@ class PausedTenants:
         self.known = self._state.paused_tenants
         if self._changed and not self.swept:
             self.swept, self._changed = self._changed, self.swept
-            self._left = chain.from_iterable(due for _, due in self._state.pending.upto(now_ms))
+            self._left = self._due(now_ms)
+
+    def _due(self, now_ms: int) -> Iterator[Execution]:
+        for _, bucket in self._state.pending.upto(now_ms):
+            yield from bucket
 
     def sweep(self, now_ms: int, step: int) -> list[Execution]:
         """Look at the next `step` due executions, and return those to place again."""

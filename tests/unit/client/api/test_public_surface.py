@@ -200,6 +200,8 @@ CLIENT = {
     ),
     "clear_queue_limits drain_queue pause_queue queue queue_slots resume_queue"
     " update_queue": lambda w: given(w.due_queue()),
+    "tenants": lambda w: given(),
+    "pause_tenant resume_tenant": lambda w: given(w.name()),
     "put_queue": lambda w: given(w.name(), m.QueueSettings()),
     "clear_limit": lambda w: given(w.limit(), key="ann"),
     "delete_limit limit limit_keys pause_limit resume_limit": lambda w: given(w.limit()),
