@@ -27,7 +27,7 @@ export function TenantsPage({ query: { tenant } }) {
     <div class="card">${loaded(polled, rows)}</div>`;
 }
 
-/** @param {readonly Api.TenantView[]} tenants */
+/** @param {Api.TenantView[]} tenants */
 function tenantTable(tenants) {
   return table("Tenants", tenants, (one) => one.tenant, [
     {
