@@ -23,6 +23,14 @@ CLEAR_MESSAGES = """async () => {
   endedSessions.set(endedSessions.value + 1);
 }"""
 """A reload would do too, but takes most of a second."""
+CLICK_TWICE = """async (button) => {
+  button.scrollIntoView({ block: "center" });
+  const { x, y, width, height } = button.getBoundingClientRect();
+  button.click();
+  await new Promise((resolve) => setTimeout(resolve, 400));
+  document.elementFromPoint(x + width / 2, y + height / 2).closest("button")?.click();
+}"""
+"""The page times the clicks itself, so that a busy machine cannot stretch the pause."""
 IN_CI = ("queues/controls: Edit", "executions/controls: End sleep")
 
 
@@ -129,16 +137,10 @@ async def first_write(tab, handle):
 async def double_click(play, tab):
     button = await play.prepare(tab)
     async with play.once(tab, play.action.says):
-        await button.hover()
-        box = await button.bounding_box()
-        await tab.page.mouse.down()
-        await tab.page.mouse.up()
-        await asyncio.sleep(0.2)  # the node has usually responded by now
-        # The browser calls it a double click, unless the hand has moved a little.
-        await tab.page.mouse.move(box["x"] + 5, box["y"] + 5)
-        count = 2 if play.opening else 1
-        await tab.page.mouse.down(click_count=count)
-        await tab.page.mouse.up(click_count=count)
+        if play.opening:
+            await button.dblclick(delay=100)  # the dialog may have closed by the second click
+        else:
+            await button.evaluate(CLICK_TWICE)
 
 
 async def lost_response(play, tab):

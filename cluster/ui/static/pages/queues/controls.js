@@ -30,7 +30,8 @@ export function queueControls(queue) {
       ? actionButton("Pause", subject, () => change(queue, "pause"))
       : dialogButton("Drain", subject, () => drainDialog(queue)),
     can("admin", name) && dialogButton("Edit", subject, () => editDialog(queue)),
-    Boolean(queue.overridden?.length) &&
+    can("admin", name) &&
+      Boolean(queue.overridden?.length) &&
       actionButton("Clear override", subject, async () => {
         await send("PATCH", path`v1/queues/${name}`, { reset: true }, ifMatch(queue.version));
         return `Queue ${name} has its declared limits again.`;
