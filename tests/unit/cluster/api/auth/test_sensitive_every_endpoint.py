@@ -392,6 +392,7 @@ async def test_sensitive_argument_is_shown_only_where_it_was_asked_for(history_n
     ids = await populate(nodes) | await new_targets(nodes, "first")
     cancelled = await new_targets(nodes, "cancelled")
     await nodes.admin("POST", f"/v1/workflows/{cancelled['workflow_id']}/cancel")
+    await pay.with_options(tenant="acme", queue="tenants").submit(nodes.client(), SECRET)
     objects = await all_objects(nodes)
     leaks, empty, asked = {}, {}, set()
     reader = await nodes.create_key("prometheus", "read")
