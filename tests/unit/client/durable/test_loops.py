@@ -220,6 +220,28 @@ async def test_a_loop_leaves_its_worker_when_that_would_not_resume_it(what):
         assert 0 < rounds <= loop.rounds <= rounds + 1
 
 
+async def test_a_loop_of_messages_stops_while_its_tenant_is_paused():
+    got = []
+
+    @task
+    async def loop() -> None:
+        await warm_up(run := current_execution())
+        for _ in range(10):
+            got.append(await run.receive("number", int))  # noqa: PERF401
+
+    async with serving(loop) as (cluster, client, _):
+        job = await loop.with_options(tenant="acme").submit(client)
+        await cluster.advance(seconds=CHILD_S)
+        await client.pause_tenant("acme")
+        for number in range(10):
+            await client.send_message(job.id, "number", number)
+            await cluster.advance(seconds=CHILD_S)
+        assert got == []
+        await client.resume_tenant("acme")
+        await job.result()
+    assert got == [*range(10)]
+
+
 async def test_a_pinned_loop_stays_in_its_draining_version():
     elsewhere = task(short.function, name="elsewhere", queue="other")
     loop = Loop(elsewhere.step, App("shop", version="1").task, pinned=True)
