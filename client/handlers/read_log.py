@@ -312,6 +312,11 @@ class ReadLog:
         """Keep a refusal."""
         self._add(f"{_REFUSED}{request} {self._count(request)}", 0, problem)
 
+    def keeps_refusal(self) -> bool:
+        """Whether this run or an earlier one has got a refusal that still stands."""
+        with self._lock:
+            return any(key.startswith(_REFUSED) and x.value for key, x in self._latest.items())
+
     def has_affirmed(self, prefix: str) -> bool:
         """Whether an earlier run has got a yes to a read whose key begins like this."""
         yes = encode(True)

@@ -1,6 +1,7 @@
 """An enqueue makes one job, or the run is stopped before it makes a second."""
 
 import asyncio
+import contextvars
 import sqlite3
 from contextlib import closing, nullcontext
 
@@ -10,6 +11,7 @@ from support.tasks.replays import HOUR, started
 from timeball.client import (
     NewJob,
     Outbox,
+    Overloaded,
     Snooze,
     TaskFailed,
     Worker,
@@ -98,6 +100,33 @@ async def test_a_lost_enqueue_makes_one_job_if_the_next_attempt_ends_before_it(t
             die_in(1)
 
     assert await mails_of(body) == ["ann"]
+
+
+@pytest.mark.parametrize("waits", [0, 1])
+async def test_a_retry_sends_the_rest_of_a_refused_batch_also_after_a_crash(waits):
+    post = task(mail.function, name="mail", queue="post")
+    outside = contextvars.copy_context()
+    leases = []
+
+    async def set_quota(jobs: int | None) -> None:
+        await execution.client.update_queue("post", max_pending=jobs)
+
+    async def body(run):
+        leases.append(None)
+        await run.checkpoint("begin", set_quota, 2)
+        if len(leases) == 1:
+            die_in(1)
+        for _ in range(waits):
+            await run.sleep("pause", MINUTE)
+        try:
+            await post.aenqueue_many([("a",), ("b",), ("c",)])
+        except Overloaded:
+            await asyncio.create_task(set_quota(None), context=outside)
+            raise
+
+    async with started(body) as execution:
+        await execution.result()
+        assert await mails(execution.client) == list("abc")
 
 
 async def test_a_poll_goes_on_reminding_after_a_crash():
