@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from timeball.client.messages import UNSTATED, NewJob, Recurring
+from timeball.client.messages import UNSTATED, NewJob, Recurring, inheritable
 from timeball.client.runtime.running import calling_execution
 
 Job = TypeVar("Job", bound=NewJob)
@@ -47,7 +47,7 @@ def with_inherited(options: Mapping[str, Any]) -> Mapping[str, Any]:
         return options
     if isinstance(options.get("schedule"), Recurring):  # it outlasts the work that is under way
         values = {k: v for k, v in values.items() if k == "tenant"}
-    return with_derived(options, {k: v for k, v in values.items() if options.get(k) is None})
+    return with_derived(options, inheritable(values, options))
 
 
 def with_derived(options: Mapping[str, Any], values: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -62,6 +62,5 @@ def inheriting(job: Job) -> Job:
     if calling_execution() is None:
         return job
     stated = {k: getattr(job, k) for k, default in UNSTATED.items() if getattr(job, k) != default}
-    return replace(
-        job, **with_inherited({**stated, "schedule": job.schedule, "derived": job.derived})
-    )
+    others = {"schedule": job.schedule, "hold_key": job.hold_key, "derived": job.derived}
+    return replace(job, **with_inherited(stated | others))

@@ -148,13 +148,12 @@ class TimeballBackend(backends.BaseTaskBackend):
 
     def _call_options(self, task: DjangoTask, args: Any, kwargs: Any) -> Mapping[str, Any]:
         """Add the tenant of a call, and what the running job passes on."""
-        options = self._job_options(task)
-        # Django cannot tell its default priority from one that the task states.
-        stated: Mapping[str, Any] = {"priority": options["priority"]} if task.priority else {}
+        # Django gives each task a priority, and does not record whether the user has. So it holds.
+        options: Mapping[str, Any] = self._job_options(task)
         argument = self._tenant_argument(task)
         if argument is not None and (tenant := argument.value_in(by_name(task, args, kwargs))):
-            stated = with_derived(stated, {"tenant": tenant})
-        return {**options, **with_inherited(stated)}
+            options = with_derived(options, {"tenant": tenant})
+        return with_inherited(options)
 
     def validate_task(self, task: DjangoTask) -> None:
         """Validate a task. Django calls this for each definition, so it also records them."""

@@ -1,15 +1,15 @@
 """Optional job settings: task, concurrency key, required worker tags, search tags and others."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Protocol, TypedDict
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from timeball.client.messages.base import MAX_BATCH, MAX_DELAY_MS, Duration, NamedQueue, Request
 from timeball.client.messages.durations import NamedUnits
 from timeball.client.messages.named_limits import LimitUses
 from timeball.client.messages.schedules import Retry
-from timeball.client.messages.tenants import DerivedField, Tenant, TenantValue
+from timeball.client.messages.tenants import DerivedField, Tenant, TenantValue, tenant_text
 
 DEFAULT_PRIORITY = 5
 UNSTATED: dict[str, Any] = {"tenant": None, "priority": DEFAULT_PRIORITY, "partition_key": ""}
@@ -42,6 +42,18 @@ class Batch(Request, frozen=True, omit_defaults=True, metaclass=NamedUnits):
     key: Annotated[str, Meta(max_length=255)] = ""
 
 
+def inheritable(passed: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
+    """Return which of a running job's values a new job takes, if it states the options `own`."""
+    taken = {name: value for name, value in passed.items() if own.get(name) is None}
+    if own.get("hold_key"):  # it would pass the earlier jobs of its concurrency key, or be passed
+        taken.pop("priority", None)
+    tenant = own.get("tenant")
+    # The jobs of a sweep over all tenants must take those tenants' turns, and not share one.
+    if tenant not in (None, "") and tenant_text(tenant) != str(passed.get("tenant", "")):
+        taken.pop("partition_key", None)
+    return taken
+
+
 # The state machine creates this job with no client at hand, perhaps before any worker has declared
 # its task. So it must carry that task's own queue and options.
 class Reaction(Request, frozen=True, omit_defaults=True):
@@ -49,14 +61,14 @@ class Reaction(Request, frozen=True, omit_defaults=True):
 
     Its payload is the ended job's call, with this `task` and an `ending`. It belongs to `app`. The
     other fields are those of any job. It has the ended job's tenant, and also its `priority` and
-    `partition_key` in place of the defaults.
+    `partition_key` unless it states them. With `hold_key`, it inherits no priority.
     """
 
     task: TaskName
     queue: NamedQueue = "default"
     app: Annotated[str, Meta(max_length=MAX_TAG)] = ""
-    priority: Annotated[int, Meta(ge=0, le=9)] = 5
-    partition_key: Annotated[str, Meta(max_length=255)] = ""
+    priority: Annotated[int, Meta(ge=0, le=9)] | UnsetType = UNSET
+    partition_key: Annotated[str, Meta(max_length=255)] | UnsetType = UNSET
     retry: Retry = Retry()
     timeout_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = None
     concurrency_key: Annotated[str, Meta(max_length=255)] = ""

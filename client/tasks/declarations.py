@@ -16,9 +16,9 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages import (
     MAX_TASK_BYTES,
     MAX_TASK_NAME,
+    DeclaredOptions,
     DeclaredTask,
     LimitUse,
-    NewJob,
     Recurring,
     TaskDefinition,
     TaskLimit,
@@ -85,7 +85,8 @@ def _definition(task: Task[..., Any]) -> TaskDefinition:
         if isinstance(given.get("schedule"), Recurring):
             del given["schedule"]  # `enqueue` runs a periodic task once
         limits = tuple(map(_declared_limit, as_limits(given.pop("limits", None))))
-        options = msgspec.msgpack.decode(encode_request(normalized(NewJob(**given))), type=NewJob)
+        encoded = encode_request(normalized(DeclaredOptions(**given)))
+        options = msgspec.msgpack.decode(encoded, type=DeclaredOptions)
         paths = [path for one in limits for path in (one.key_from, one.cost_from)]
         paths += options.debounce.paths if options.debounce else ()
         paths.append(bare.tenant_from or "")

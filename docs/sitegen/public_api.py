@@ -71,7 +71,10 @@ PAGES = {
     ),
     "declared-tasks": Page(
         "Declared tasks",
-        {MESSAGES: "TaskView TaskDefinition TaskLimit NewTaskJob TaskDeclarations DeclaredTask"},
+        {
+            MESSAGES: "TaskView TaskDefinition DeclaredOptions TaskLimit NewTaskJob "
+            "TaskDeclarations DeclaredTask"
+        },
     ),
     "limits": Page(
         "Limits and tenants",

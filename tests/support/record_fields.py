@@ -329,6 +329,7 @@ def requests_state():
         Options(debounce=Debounce(b"digest", 10, 50, "key", ("user",))),
         Options(limits=(LimitUse("api", "key", 2),)),
         Options(on_end=Reaction("q", Options(task="ended"))),
+        Options(on_end=Reaction("q", Options(task="ended"), stated=("priority",))),
         Options(on_end=reaction),
     ):
         run = driver.submit(options=options)

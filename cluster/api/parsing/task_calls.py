@@ -24,7 +24,6 @@ from timeball.client.definitions.named_limits import Limit
 from timeball.client.definitions.sensitive import Masker, whole_strings
 from timeball.client.errors import Conflict, InvalidRequest
 from timeball.client.messages import LimitUse, TaskDefinition, TaskLimit, clip, is_reference
-from timeball.client.messages.options import UNSTATED
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.parsing.task_arguments import ArgumentSchema, Reading, refuse
 from timeball.cluster.api.parsing.tasks import called_task
@@ -74,7 +73,7 @@ def job_of_call(
         raise _uncallable(task, definition.refusal)
     schema = schema.as_written() if as_written else schema
     args = schema.checked(_arguments(body.args))
-    options = definition.options
+    options = definition.options.job()
     debounced = _debounced(schema, args, options.debounce.paths) if options.debounce else {}
     args |= {name: value for name, value in debounced.items() if name not in args}
     values = _key_values(definition, schema, args, args | (body.args or {}))
@@ -100,10 +99,14 @@ def job_of_call(
         raise InvalidRequest.at("tenant", "a sensitive argument cannot be the tenant")
     if job.tenant is None and (tenant := _tenant(definition, values)):
         job = replace(job, tenant=tenant, derived=("tenant",))
-    for field, default in UNSTATED.items():
-        value = getattr(body.inherited, field, default)
-        if getattr(job, field) == default != value and getattr(body, field) is msgspec.UNSET:
-            job = replace(job, **{field: value}, derived=(*job.derived, field))
+    if body.inherited is not None:
+        own = {"tenant": job.tenant, "hold_key": job.hold_key}
+        for source in (definition.options, body):
+            for field in ("priority", "partition_key"):
+                if (value := getattr(source, field)) is not msgspec.UNSET:
+                    own[field] = value
+        taken = messages.inheritable(msgspec.to_builtins(body.inherited), own)
+        job = replace(job, **taken, derived=(*job.derived, *taken))
     if headers and (key or job.idempotency_key):
         # Headers such as a trace context differ between two calls with one key, which must still
         # count as duplicates.

@@ -84,10 +84,13 @@ def _inheriting(store: Store, reaction: Reaction, ended: Job | NewJob, priority:
     """Give a reaction the ended job's tenant, and its priority and key unless it has its own."""
     if store.level < feature_levels.TENANTS:
         return reaction
-    if reaction.priority == _DEFAULT_PRIORITY:
+    # Another priority would change its place among the jobs of its concurrency key.
+    keeps_priority = "priority" in reaction.stated or reaction.options.hold_key
+    if reaction.priority == _DEFAULT_PRIORITY and not keeps_priority:
         reaction = replace(reaction, priority=priority)
-    key = reaction.partition_key or ended.partition_key
-    return replace(reaction, partition_key=key, tenant=ended.tenant)
+    if not reaction.partition_key and "partition_key" not in reaction.stated:
+        reaction = replace(reaction, partition_key=ended.partition_key)
+    return replace(reaction, tenant=ended.tenant)
 
 
 def owe(store: Store, reaction: Reaction, payload: bytes) -> None:

@@ -186,7 +186,7 @@ def settings_bytes(retry: RetryPolicy, options: Options) -> int:
 def reaction_bytes(reaction: Reaction) -> int:
     """Return the size of the settings of a reaction's job."""
     size = _STRUCT + string_bytes(reaction.queue) + string_bytes(reaction.partition_key)
-    size += string_bytes(reaction.tenant)
+    size += sum(map(string_bytes, (reaction.tenant, *reaction.stated)))
     return size + settings_bytes(reaction.retry or DEFAULT_POLICY, reaction.options)
 
 

@@ -151,9 +151,81 @@ async def test_started_work_inherits_what_it_does_not_state(route, has_middlewar
             await parent.with_options(partition_key="import").aenqueue(7, states)
         await cluster.run_until_idle()
         assert await placing(cluster.client(), "child") == [("7", 9, "import")]
-        # A declaration does not say whether its task has stated the default priority.
-        priority = 9 if route == "by_name" else 5
-        assert await placing(cluster.client(), "own") == [(None, priority, "bulk")]
+        assert await placing(cluster.client(), "own") == [(None, 5, "bulk")]
+
+
+def function_for(route, job_ids):
+    async def plain() -> None:
+        job_ids.append(int(current_execution().job_id))
+
+    async def reacting(ending: Ending) -> None:
+        await plain()
+
+    return reacting if route == "on_end" else plain
+
+
+@pytest.mark.parametrize("route", ["enqueue", "follow_up", "by_name", "on_end"])
+async def test_stated_defaults_hold(route):
+    app = App("crm")
+    own = app.task(name="own", priority=5, partition_key="")(function_for(route, []))
+
+    @app.task(priority=9, partition_key="import", on_end=own if route == "on_end" else None)
+    async def parent() -> None:
+        await child_of(route, current_execution(), own)
+
+    async with VirtualCluster() as cluster, app.running():
+        job = await parent.aenqueue()
+        await job.result()
+        await cluster.client().rerun(job.job_id)
+        await cluster.run_until_idle()
+        assert await placing(cluster.client(), "own") == [(None, 5, "")] * 2
+
+
+@pytest.mark.parametrize("route", ["enqueue", "follow_up", "by_name", "on_end", "plain"])
+async def test_inherited_priority_does_not_break_the_order_of_a_key(route):
+    app = App("bank")
+    app.queue("ledger", max_concurrency_per_key=1)
+    ordered = {"queue": "ledger", "concurrency_key": "account-7", "hold_key": True}
+    booked = []
+    book = app.task(name="book", **ordered)(function_for(route, booked))
+
+    @app.task(on_end=book if route == "on_end" else None)
+    async def parent() -> None:
+        if route == "plain":
+            current_execution().follow_up(NewJob(payload=book.envelope(), **ordered))
+        await child_of(route, current_execution(), book)
+
+    async with VirtualCluster() as cluster, app.running():
+        await cluster.client().pause_queue("ledger")
+        for priority in (2, 5, 9):
+            await (await parent.with_options(priority=priority).aenqueue()).result()
+        await cluster.client().resume_queue("ledger")
+        await cluster.run_until_idle()
+    assert len(booked) == 3
+    assert booked == sorted(booked)
+
+
+@pytest.mark.parametrize("route", ["follow_up", "by_name"])
+async def test_work_for_another_tenant_takes_that_tenant_s_turn(route):
+    app = App("crm", tenant="org_id")
+
+    @app.task(name="bill")
+    async def bill(org_id: int) -> None: ...
+
+    @app.task(partition_key="nightly")
+    async def sweep() -> None:
+        run = current_execution()
+        for org in (1, 2):
+            if route == "by_name":
+                await run.client.enqueue_task("bill", {"org_id": org})
+            else:
+                run.follow_up(bill.step(org))
+
+    async with VirtualCluster() as cluster, app.running():
+        for tenant in (None, 1):
+            await (await sweep.with_options(tenant=tenant).aenqueue()).result()
+        keys = [(tenant, key) for tenant, _, key in await placing(cluster.client(), "bill")]
+        assert keys == [("1", ""), ("2", ""), ("1", "nightly"), ("2", "")]
 
 
 async def test_plain_jobs_and_those_of_a_thread_pool_inherit_too():

@@ -126,7 +126,7 @@ def sync_customer(context, customer):
 
 @django_task(priority=100)
 def fan_out(customer):
-    divide.enqueue(1)
+    divide.using(priority=0).enqueue(1)
     divide.using(priority=-100).enqueue(2)
     return current_execution().tenant
 
@@ -428,7 +428,7 @@ class InTransaction(TestCase):
             result = fan_out.enqueue(7)
             result.refresh()
             jobs = [(job.tenant, job.priority) for job in cluster.client().jobs()]
-        assert (result.return_value, jobs) == ("7", [("7", 0), ("7", 9), ("7", 9)])
+        assert (result.return_value, jobs) == ("7", [("7", 0), ("7", 5), ("7", 9)])
 
     def test_erase_finds_a_positional_argument_by_its_name(self):
         with ImmediateCluster() as cluster:

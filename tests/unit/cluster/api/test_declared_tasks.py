@@ -110,8 +110,8 @@ def stored(nodes, job_id):
     state = nodes.nodes["a"].group.state
     job = state.job(int(job_id))
     (execution,) = state.executions_of(job)
-    fields = ("queue", "priority", "partition_key", "retry", "timeout_ms", "options", "payload")
-    fields += ("tenant",)
+    fields = ("queue", "tenant", "priority", "partition_key", "retry", "timeout_ms", "options")
+    fields += ("payload",)
     key = state.key_of(job)
     rule = key and (key.name, key.window_ms, key.fingerprint)
     return [getattr(job, name) for name in fields], rule, execution.due_ms - job.created_ms
