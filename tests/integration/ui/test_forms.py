@@ -2,6 +2,7 @@
 
 import asyncio
 import gzip
+import json
 import re
 from typing import Any
 from xml.etree import ElementTree
@@ -17,6 +18,7 @@ from timeball.client.messages import (
     CheckpointWrite,
     Failure,
     NotificationJob,
+    Success,
     Suspension,
     TaskDeclarations,
 )
@@ -148,6 +150,26 @@ async def test_line_breaks_and_a_float_are_stored_as_typed(tab, client):
     job = await newest(client, "letters")
     assert repr(job.payload["args"]) == repr({"text": "Dear Ann,\n\nthanks. ", "data": [1.0, 1]})
     assert job.timetable.name == "typed"
+
+
+async def test_a_whole_float_is_shown_and_exported_as_stored(tab, client):
+    args = {"one": 1.0, "both": [-2.0, 2], "huge": 1e22}
+    job = await client.create(queue="floats", payload={"task": "weigh", "args": args})
+    [lease] = (await client.claim(queue="floats", worker="w", wait_ms=20_000)).executions
+    await client.complete([Success(lease.execution_id, lease.token, result=3.0)])
+    await tab.go(f"executions/{job.execution_id}")
+    await expect(tab.page.locator(".named-values code")).to_have_text(["1.0", "[-2.0,2]", "1e22"])
+    await expect(tab.page.get_by_role("group", name="Result")).to_have_text("3.0")
+
+    async def exported(kind):
+        async with tab.page.expect_download() as download:
+            await tab.click(f"Export {kind}")
+        return (await (await download.value).path()).read_text("utf-8")
+
+    await tab.go("executions?queue=floats")
+    row = json.loads(await exported("JSON"))
+    assert repr((row["payload"]["args"], row["result"])) == repr((args, 3.0))
+    assert '"3.0","1.0","[-2.0,2]"' in await exported("CSV")
 
 
 async def test_a_key_with_a_trailing_space_is_used_only_on_request(tab, client):

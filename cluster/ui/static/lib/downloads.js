@@ -1,6 +1,6 @@
 /** Saves records as a file: JSON Lines for programs, and CSV for spreadsheets. */
 
-import { toJson } from "./json.js";
+import { numberText, toJson } from "./json.js";
 
 /**
  * Text that a spreadsheet leaves alone. It would compute `=1+1` or `@A1`, and turn `007`, `TRUE` or
@@ -36,8 +36,9 @@ export function downloadLines(records, name) {
 function cell(value) {
   if (value == null || value === "") return '""';
   if (value instanceof Date) return `"${value.toISOString().slice(0, -1).replace("T", " ")}"`;
-  if (typeof value === "boolean" || (typeof value === "number" && Math.abs(value) < 1e15))
-    return `"${value}"`;
+  if (typeof value === "boolean") return `"${value}"`;
+  const digits = typeof value === "number" ? String(value) : numberText(value);
+  if (digits && Math.abs(Number(digits)) < 1e15) return `"${digits}"`;
   const text = typeof value === "string" ? value : toJson(value);
   return `"${PLAIN.test(text) ? "" : "'"}${text.replaceAll('"', '""')}"`;
 }

@@ -1,4 +1,4 @@
-/** JSON that keeps integers beyond 2^53 exact, as BigInt, in browsers that support it. */
+/** JSON that keeps integers beyond 2^53 exact, and a user's 1.0, in browsers that support it. */
 
 import { bytes } from "./format.js";
 
@@ -8,6 +8,11 @@ const STORED_MARK = btoa("\0timeball:value");
 /** A longer value is shown only in part, because its layout would freeze the page. */
 export const LARGE_CHARACTERS = 100_000;
 
+/** The members of a response that hold a user's value. Pages show these, but do not compute. */
+const USER_VALUES = ["payload", "result", "value"];
+/** Matches every text with a number that JavaScript would change. */
+const MAY_CHANGE = /\d{16}|(\.0|\de\+?\d+)([,\]}]|$)/;
+
 /** @type {((text: string) => unknown) | undefined} */
 const rawJSON = Reflect.get(JSON, "rawJSON");
 
@@ -16,14 +21,47 @@ const rawJSON = Reflect.get(JSON, "rawJSON");
  * @param {unknown} value
  * @param {{source?: string}} [context]
  */
-function reviveInteger(_key, value, context) {
-  if (typeof value !== "number" || Number.isSafeInteger(value)) return value;
-  return context?.source && /^-?\d+$/.test(context.source) ? BigInt(context.source) : value;
+function reviveWhole(_key, value, context) {
+  if (!Number.isInteger(value) || !context?.source || !rawJSON) return value;
+  if (!/^-?\d+$/.test(context.source)) return rawJSON(context.source);
+  return Number.isSafeInteger(value) ? value : BigInt(context.source);
 }
 
-/** @param {string} text */
+/**
+ * Returns a number's text if it was parsed as an opaque value.
+ * @param {any} value
+ * @returns {string | undefined}
+ */
+export function numberText(value) {
+  return isObject(value) ? undefined : value?.rawJSON;
+}
+
+/**
+ * Turns the node's own floats back into numbers.
+ * @param {any} value
+ */
+function withOwnNumbers(value) {
+  if (typeof value !== "object" || value === null) return value;
+  if (numberText(value)) return Number(value.rawJSON);
+  for (const key of Object.keys(value))
+    if (!USER_VALUES.includes(key)) value[key] = withOwnNumbers(value[key]);
+  return value;
+}
+
+/**
+ * Parses a user's value. A whole float, such as 1.0, becomes opaque as in `parseVerbatim`.
+ * @param {string} text
+ */
+export function parseValue(text) {
+  return JSON.parse(text, reviveWhole);
+}
+
+/**
+ * Parses a response.
+ * @param {string} text
+ */
 export function parseJson(text) {
-  return /\d{16}/.test(text) ? JSON.parse(text, reviveInteger) : JSON.parse(text);
+  return MAY_CHANGE.test(text) ? withOwnNumbers(parseValue(text)) : JSON.parse(text);
 }
 
 /**

@@ -5,7 +5,7 @@ import { codeBlock } from "../../components/values.js";
 import { frames, messageOf, path } from "../../lib/api.js";
 import { count } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
-import { parseJson, toJson } from "../../lib/json.js";
+import { parseJson, parseValue, toJson } from "../../lib/json.js";
 import { useEffect, useState } from "../../vendor/preact-hooks.js";
 
 const SHOWN_CHARACTERS = 50_000;
@@ -27,7 +27,7 @@ async function follow(target, signal, show) {
         for (const { id, event, data } of part) {
           after = id ?? after;
           if (event === "discard") texts.length = parseJson(data).keep;
-          else if (data && !event) texts.push(asText(parseJson(data)));
+          else if (data && !event) texts.push(asText(parseValue(data)));
         }
         show(texts, "");
         if (part.at(-1)?.event === "end") return;
