@@ -82,6 +82,25 @@ async def test_dead_letters_that_die_after_the_count_are_spared(admin, scene, ve
     assert await dead_count(scene) == 4
 
 
+@pytest.mark.parametrize("goes_away", [False, True])
+async def test_slow_count_opens_no_dialog_once_the_user_has_moved_on(admin, scene, goes_away):
+    await kill(scene, 2)
+    await admin.go(f"dead?queue={scene.name}")
+    held = asyncio.Queue()
+    await admin.page.route(re.compile(r"/v1/dead/groups.*died_before"), held.put, times=1)
+    await admin.click("Purge all")
+    count = await held.get()
+    if goes_away:
+        await admin.go("queues")
+    else:
+        await admin.click("Retry all")
+        await admin.shows("Retry 2 dead letters?")
+    await count.continue_()
+    await admin.idle()
+    titles = await admin.page.locator("dialog h2").all_inner_texts()
+    assert titles == ([] if goes_away else ["Retry 2 dead letters?"])
+
+
 async def test_bulk_action_leaves_what_came_after_its_count(admin, scene):
     await submit_many(scene, 3)
     await admin.go(f"queues/{scene.name}")
@@ -148,6 +167,27 @@ async def test_pause_does_not_replace_that_of_a_colleague(admin, scene):
     await admin.shows("Reason: was none, is now incident")
     admin.allow_failed_requests("412")
     assert (await scene.get(f"jobs/{job}"))["timetable"]["resumes_at"] is None
+
+
+@pytest.mark.parametrize("verb", ["Pause", "Resume"])
+async def test_repeat_of_a_colleagues_pause_or_resume_claims_no_success(admin, scene, verb):
+    job = await (scene.schedule() if verb == "Pause" else scene.paused_schedule())
+    await admin.go(f"schedules/{job}")
+    await admin.click(f"{verb} schedule {scene.name}")
+    await scene.post(f"jobs/{job}/{verb.lower()}")
+    await confirm(admin, verb)
+    await admin.shows(CONFLICT)
+    admin.allow_failed_requests("412")
+    await confirm(admin, verb)
+    await warns(admin, f"Nothing was changed: {scene.name} was already {verb.lower()}d.")
+
+
+async def test_limit_editor_without_a_change_claims_no_success(admin, scene):
+    await scene.limit()
+    await admin.go(f"limits/{scene.name}")
+    await admin.click(f"Edit limit {scene.name}")
+    await confirm(admin, "Save")
+    await warns(admin, "Nothing was changed.")
 
 
 async def test_rule_editor_keeps_a_colleagues_edit_and_deletion(admin, scene):

@@ -177,8 +177,12 @@ export function dialogButton(text, subject, content) {
   async function open(event) {
     if (isSecondClick(event)) return;
     const session = endedSessions.value;
+    const [page, before] = [route.value, dialog.value];
     try {
-      showDialog(await content());
+      const view = await content();
+      // After a slow response, it would cover another page, or swap the dialog that is being read.
+      const isTaken = dialog.value && dialog.value !== before;
+      if (route.value === page && !isTaken) showDialog(view);
     } catch (error) {
       if (session === endedSessions.value) toastFailure(error);
     }

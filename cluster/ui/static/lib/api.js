@@ -13,6 +13,7 @@ const TIMEOUT_MS = 10_000;
 const WRITE_ATTEMPTS = 5;
 const RETRY_MS = 600;
 const REQUEST_ID = "Timeball-Request-Id";
+export const OLD_LEADER = "The leader's release cannot do this yet: finish the upgrade first.";
 
 /** Whether the latest request reached the node. */
 export const reachable = new Store(true);
@@ -237,10 +238,24 @@ export async function send(method, target, body = {}, conditions = {}) {
   } catch (error) {
     if (!(error instanceof ApiError)) throw error;
     if (error.uncertain) unanswered.set(write, id);
+    // This node has the route, or it would not serve this page.
+    if (error.message.startsWith("no route ")) throw new Error(OLD_LEADER);
     if (unanswered.has(write) && error.problem?.type.endsWith("key-reused"))
       throw new Error("An earlier attempt took effect, with the values that the form had then.");
     throw error;
   }
+}
+
+/**
+ * Whether a leader of the previous release has refused a field or header that the page has added.
+ * @param {unknown} error
+ * @param {string[]} names
+ */
+export function isUnknownToLeader(error, names) {
+  const errors = (error instanceof ApiError && error.problem?.errors) || [];
+  return errors.some(
+    ({ field, detail }) => names.includes(field) && /^unknown field|not support/.test(detail),
+  );
 }
 
 /**

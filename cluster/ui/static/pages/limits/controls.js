@@ -102,6 +102,7 @@ function editDialog(limit) {
     /** @type {Api.LimitUpdate} */
     const update = rateUpdate(values, rate);
     if (places !== limit.max_concurrency) update.max_concurrency = places;
+    if (!Object.keys(update).length) return caveat("Nothing was changed.");
     return change(limit, update, "Saved");
   }
   const amount = { type: "number", min: 1, placeholder: "No limit" };
