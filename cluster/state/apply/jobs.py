@@ -35,8 +35,9 @@ from timeball.cluster.state.indexes.idempotency_keys import (
     UNTIL_ENDED,
     IdempotencyKey,
     KeyName,
-    KeyOfApp,
     MergedKey,
+    OwnedKey,
+    digest_of_tenant,
     key_name,
     short_fingerprint,
 )
@@ -301,7 +302,9 @@ def _merge(store: Store, waiting: Execution, new: NewJob, policy: RetryPolicy) -
             nominal_ms=waiting.nominal_ms,
             window_ms=_window_ms(store, new.key_rule or DEFAULT_KEY_RULE),
         )
-        store.keys.add(MergedKey(record, waiting.job.id, _app_of_key(store, waiting.job)))
+        job = waiting.job
+        app = _app_of_key(store, job)
+        store.keys.add(MergedKey(record, job.id, app, digest_of_tenant(job.tenant)))
 
 
 def is_valid_one_shot(store: Store, new: NewJob) -> bool:
@@ -343,13 +346,23 @@ def status_of_repeat(new: NewJob, fingerprint: int) -> CreateStatus:
     return CreateStatus.DUPLICATE
 
 
-def is_of_other_app(store: Store, key: IdempotencyKey, queue: str, options: Options | None) -> bool:
-    """Return whether a key is another app's. The fingerprint lacks the app, for its renaming."""
-    if options is None or store.level < feature_levels.KEYS_OF_APPS:
+def is_of_other_owner(
+    store: Store, key: IdempotencyKey, new: NewJob, options: Options | None
+) -> bool:
+    """Return whether a key is another app's or another tenant's.
+
+    The fingerprint lacks the app, for its renaming. It lacks an inherited tenant too, so that a
+    job without a tenant may repeat the call.
+    """
+    if store.level < feature_levels.KEYS_OF_APPS:
         return False
     holder = store.jobs.get(key.covering_job())
+    if new.tenant:
+        digest = key.tenant_digest() if holder is None else digest_of_tenant(holder.tenant)
+        if digest and digest != digest_of_tenant(new.tenant):
+            return True
     app = key.app() if holder is None else holder.options.app
-    return store.worker_profiles.are_apart(queue, app, options.app)
+    return options is not None and store.worker_profiles.are_apart(new.queue, app, options.app)
 
 
 def _app_of_key(store: Store, job: Job) -> str:
@@ -370,7 +383,7 @@ def _result_of_repeat(
 ) -> Created:
     """Return the result of a create whose idempotency key is already held."""
     status = status_of_repeat(new, known.fingerprint)
-    if is_of_other_app(store, known, new.queue, options):
+    if is_of_other_owner(store, known, new, options):
         status = CreateStatus.KEY_REUSED
     if status is CreateStatus.KEY_REUSED:
         return Created(status, 0, 0, holder=known.covering_job())
@@ -402,7 +415,8 @@ def _record_key(store: Store, job: Job, fingerprint: bytes, rule: KeyRule, nomin
         store.keys.acquire(record)
     else:
         app = _app_of_key(store, job)
-        store.keys.add(KeyOfApp(record, app) if app else record)
+        digest = digest_of_tenant(job.tenant)
+        store.keys.add(OwnedKey(record, app, digest) if app or digest else record)
     if job.state is not JobState.ACTIVE:  # it expires before it is due, and so has ended already
         store.keys.release(job.id)
 

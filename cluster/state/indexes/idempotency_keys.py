@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import chain
 from typing import Final
+from zlib import crc32
 
 from mypy_extensions import mypyc_attr
 
@@ -29,6 +30,7 @@ from timeball.cluster.state.model.sizes import string_bytes
 _SHARDS: Final = 64
 _KEY_BYTES: Final = 130
 _APP_BYTES: Final = 16
+_TENANT_BYTES: Final = 32
 _FINGERPRINT: Final = (1 << 60) - 1
 
 
@@ -73,6 +75,10 @@ class IdempotencyKey:
         """Return the app of its job, if it has recorded one."""
         return ""
 
+    def tenant_digest(self) -> int:
+        """Return `digest_of_tenant` of its job."""
+        return 0
+
     def end_window(self) -> None:
         """Free the name. The record leaves like any other that has expired."""
         self.since_ms = 0  # so long ago that no repair of log time revives it
@@ -83,24 +89,38 @@ class IdempotencyKey:
 
 
 @mypyc_attr(acyclic=True)
-class KeyOfApp(IdempotencyKey):
-    """A key that records its job's app, because its window may outlast the job."""
+class OwnedKey(IdempotencyKey):
+    """A key that records its job's app and tenant, because its window may outlast the job."""
 
-    __slots__ = ("_app",)
+    __slots__ = ("_app", "_tenant_digest")
 
-    def __init__(self, key: IdempotencyKey, app: str) -> None:
+    def __init__(self, key: IdempotencyKey, app: str, tenant_digest: int) -> None:
         super().__init__(
             key.name, key.since_ms, key.fingerprint, key.job, key.nominal_ms, key.window_ms
         )
         self._app = sys.intern(app)
+        self._tenant_digest = tenant_digest
 
     def app(self) -> str:
         """Return the app of its job."""
         return self._app
 
+    def tenant_digest(self) -> int:
+        """Return `digest_of_tenant` of its job."""
+        return self._tenant_digest
+
+
+def digest_of_tenant(tenant: str) -> int:
+    """Return 0 for none. A key has no tenant's name, since it outlasts an erasure."""
+    return crc32(tenant.encode())
+
+
+def _owner_bytes(key: IdempotencyKey) -> int:
+    return (_APP_BYTES if key.app() else 0) + (_TENANT_BYTES if key.tenant_digest() else 0)
+
 
 @mypyc_attr(acyclic=True)
-class MergedKey(KeyOfApp):
+class MergedKey(OwnedKey):
     """The key of a submit that was merged into a debounced job.
 
     Its `job` is an unused id, which only gives the key its place in the order of creation.
@@ -108,8 +128,8 @@ class MergedKey(KeyOfApp):
 
     __slots__ = ("_merged_into",)
 
-    def __init__(self, key: IdempotencyKey, merged_into: int, app: str) -> None:
-        super().__init__(key, app)
+    def __init__(self, key: IdempotencyKey, merged_into: int, app: str, tenant_digest: int) -> None:
+        super().__init__(key, app, tenant_digest)
         self._merged_into = merged_into
 
     def covering_job(self) -> int:
@@ -213,7 +233,7 @@ class IdempotencyKeys:
             self._orders = dict(sorted([*self._orders.items(), (number, order)]))
         order.append(record)
         self.windowed += 1
-        self.size += key_bytes(record.name) + (_APP_BYTES if record.app() else 0)
+        self.size += key_bytes(record.name) + _owner_bytes(record)
 
     def has_expired(self, now_ms: int) -> bool:
         """Return whether `trim` would remove a key whose window has ended."""
@@ -286,7 +306,7 @@ class IdempotencyKeys:
     def _forget(self, order: Fifo[IdempotencyKey]) -> None:
         record = order.take()
         self.windowed -= 1
-        self.size -= key_bytes(record.name) + (_APP_BYTES if record.app() else 0)
+        self.size -= key_bytes(record.name) + _owner_bytes(record)
         self._unname(record)
 
     def _unname(self, record: IdempotencyKey) -> None:

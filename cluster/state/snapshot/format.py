@@ -104,6 +104,7 @@ class KeyRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     window_ms: int
     merged_into: int = 0  # feature level 6
     app: str = ""  # feature level 23
+    tenant_digest: int = 0  # feature level 23
 
 
 # Unlike the others, it is stored as a map. Making it an array would break existing snapshots.

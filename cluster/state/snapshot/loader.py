@@ -19,8 +19,8 @@ from timeball.cluster.state.indexes.dedup import (
 )
 from timeball.cluster.state.indexes.idempotency_keys import (
     IdempotencyKey,
-    KeyOfApp,
     MergedKey,
+    OwnedKey,
     key_name,
     window_class,
 )
@@ -303,7 +303,7 @@ class SnapshotLoader(JobLoader):
             refuse("an idempotency key is out of order")
         self._past(record.since_ms)
         self._last_key = place
-        name, since_ms, fingerprint, job_id, nominal_ms, window_ms, merged_into, app = (
+        name, since_ms, fingerprint, job_id, nominal_ms, window_ms, merged_into, app, digest = (
             msgspec.structs.astuple(record)
         )
         job = self._store.jobs.get(job_id)
@@ -314,9 +314,9 @@ class SnapshotLoader(JobLoader):
             name = of_job if name == of_job else name
         key = IdempotencyKey(name, since_ms, fingerprint, job_id, nominal_ms, window_ms)
         if merged_into:
-            key = MergedKey(key, merged_into, app)
-        elif app:
-            key = KeyOfApp(key, app)
+            key = MergedKey(key, merged_into, app, digest)
+        elif app or digest:
+            key = OwnedKey(key, app, digest)
         self._store.keys.add(key)
 
     def _past(self, since_ms: int) -> None:

@@ -99,8 +99,8 @@ def _key_fields(former: _FormerKeys, key: IdempotencyKey) -> tuple[Any, ...]:
     name, since_ms = former.get(key.job) or (key.name, key.since_ms)
     fields = name, since_ms, key.fingerprint, key.job, key.nominal_ms, key.window_ms
     merged_into = key.covering_job() if isinstance(key, MergedKey) else 0
-    if key.app():
-        return (*fields, merged_into, key.app())
+    if key.app() or key.tenant_digest():
+        return (*fields, merged_into, key.app(), key.tenant_digest())
     return (*fields, merged_into) if merged_into else fields
 
 

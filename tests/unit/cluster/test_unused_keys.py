@@ -129,3 +129,18 @@ def test_key_keeps_the_app_of_its_job_through_a_snapshot(level):
     of_blog = "KEY_REUSED" if level == KEYS_OF_APPS else "DUPLICATE"
     assert statuses == ["CREATED", "DUPLICATE", "DUPLICATE", of_blog]
     assert [key.app() for key in driver.machine.keys] == ["shop" if level == KEYS_OF_APPS else ""]
+
+
+def test_key_keeps_the_tenant_of_a_job_that_has_left_memory():
+    driver = Driver(KEYS_OF_APPS, keep_finished=0)
+
+    def create(tenant):
+        job = op.NewJob("q", b"\xc0", idempotency_key="key", fingerprint=b"f", tenant=tenant)
+        return driver.apply(op.CreateJobs("", [job])).jobs[0]
+
+    first = create("acme")
+    driver.apply(op.Succeed([op.Success(*lease(driver, first), b"\xc0")]))
+    driver.reload()
+    assert driver.machine.job(first.job) is None
+    statuses = [create(tenant).status.name for tenant in ("acme", "", "globex")]
+    assert statuses == ["DUPLICATE", "DUPLICATE", "KEY_REUSED"]

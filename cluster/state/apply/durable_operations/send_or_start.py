@@ -87,7 +87,7 @@ def _deliver(store: Store, operation: SendOrStart, message: Message) -> Created 
         return _start(store, operation.job, message, None)
     holder = child_of(store, key.covering_job())
     # The holder is None if it is a schedule, which has no single execution to receive.
-    is_foreign = jobs.is_of_other_app(store, key, new.queue, new.options)
+    is_foreign = jobs.is_of_other_owner(store, key, new, new.options)
     if holder is None or is_foreign or not _is_same_task(holder, operation):
         return Created(CreateStatus.KEY_REUSED, 0, 0, key.covering_job())
     job = holder.job

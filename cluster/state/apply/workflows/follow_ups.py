@@ -109,7 +109,7 @@ def _refusal_of_jobs(
         known = jobs.holder_of_key(store, new)
         earlier = fingerprints.get(name) if known is None or known is freed else known.fingerprint
         if earlier is not None:
-            is_foreign = known and jobs.is_of_other_app(store, known, new.queue, new.options)
+            is_foreign = known and jobs.is_of_other_owner(store, known, new, new.options)
             if is_foreign or jobs.status_of_repeat(new, earlier) is not CreateStatus.DUPLICATE:
                 return WorkflowResult(ChangeStatus.TAKEN, 0, new.idempotency_key)
         elif new.key_rule is not None and new.key_rule.until_ended:

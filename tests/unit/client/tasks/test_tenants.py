@@ -435,21 +435,46 @@ async def test_batch_mixes_tenants_and_passes_on_only_one_that_all_its_items_hav
 async def test_idempotency_key_ignores_what_is_inherited_but_not_a_stated_tenant():
     app = App("crm", tenant="org_id")
 
-    @app.task(name="refresh", idempotency_key="rates")
+    @app.task(name="export", idempotency_key="daily")
+    async def export() -> None: ...
+
+    @app.task(name="refresh", idempotency_key="rates", tenant=None)
     async def refresh() -> None: ...
 
     @app.task(name="parent", retry=Retry(max_attempts=1))
     async def parent(org_id: int) -> None:
         await refresh.aenqueue()
+        if org_id == 1:
+            await export.aenqueue()
 
     async with VirtualCluster() as cluster, app.running():
-        for org in (1, 2):
-            job = await parent.with_options(priority=org, partition_key=f"k{org}").aenqueue(org)
+        for n, org in enumerate((1, 2, 1)):
+            job = await parent.with_options(priority=n, partition_key=f"k{n}").aenqueue(org)
             await job.result()
         assert (await refresh.aenqueue()).status == "duplicate"
+        assert (await export.aenqueue()).status == "duplicate"
         await cluster.client().create(tenant=1, idempotency_key="k")
         with pytest.raises(KeyReused):
             await cluster.client().create(tenant=2, idempotency_key="k")
+
+
+async def test_keyed_call_never_gets_the_job_of_another_tenant():
+    app = App("crm", tenant="org_id")
+
+    @app.task(name="export", idempotency_key="daily")
+    async def export() -> str:
+        return f"the leads of {current_execution().tenant}"
+
+    @app.task(name="parent")
+    async def parent(org_id: int) -> str:
+        try:
+            return await (await export.aenqueue()).result()
+        except KeyReused:
+            return "refused"
+
+    async with VirtualCluster(), app.running():
+        assert await (await parent.aenqueue(1)).result() == "the leads of 1"
+        assert await (await parent.aenqueue(2)).result() == "refused"
 
 
 async def test_debounce_merges_only_within_a_tenant():
