@@ -22,7 +22,7 @@ from timeball.cluster.state.queries import ALWAYS, Span
 from timeball.cluster.wire.ids import check_queue_name, decode_job_id, id_hint, job_id_in
 from timeball.cluster.wire.timestamps import parse_timestamp
 
-MAX_PARAMETERS: Final = 20
+MAX_PARAMETERS: Final = 32
 
 # The last group spares a space after a date, which separates it from a time such as 10:30.
 _LOST_PLUS: Final = re.compile(r"(?<=[0-9]) (?=[0-9]{2}:?[0-9]{2}\Z)(?<!-[0-9]{2} )")
