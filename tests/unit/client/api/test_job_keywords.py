@@ -11,7 +11,8 @@ from timeball.client.messages import JobPut
 
 
 def test_every_job_request_field_is_a_keyword_argument():
-    assert {*CreateKeywords.__annotations__, "payload"} == set(NewJob.__struct_fields__)
+    # The library sets `derived`, to say which values a job has inherited.
+    assert {*CreateKeywords.__annotations__, "payload", "derived"} == set(NewJob.__struct_fields__)
     explicit = {"payload", "schedule", "steps", "of_task"}
     assert explicit <= set(inspect.signature(Client.put_job).parameters)
     assert {*JobKeywords.__annotations__, *explicit} == set(JobPut.__struct_fields__)

@@ -67,6 +67,10 @@ async def first_request(name):
         if each.default is each.empty or each.name == "wait_ms"
         if each.kind is not each.VAR_KEYWORD
     }
+    if name == "put_schedules":
+        of_task = messages.OfTask(task="t", name="")
+        job = {"schedule": ARGUMENTS["schedule"]}
+        arguments |= {"jobs": {"ann": job}, "of_task": of_task}
     call = method(**arguments)
     with pytest.raises(Sent) as sent:
         await (anext(call) if inspect.isasyncgen(call) else call)

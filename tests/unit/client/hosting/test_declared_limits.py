@@ -36,10 +36,12 @@ def rate(executions):
 def release(executions=2, name="shop", max_concurrency=None):
     """One version of an app. `app.ran` has the customer of each run."""
     app = App(name)
-    app.tenant = app.limit("tenant", max_concurrency=max_concurrency, rate_limit=rate(executions))
+    app.customers = app.limit(
+        "tenant", max_concurrency=max_concurrency, rate_limit=rate(executions)
+    )
     app.ran = []
 
-    @app.task(name="sync", limits=[app.tenant.per("customer").cost("cost")])
+    @app.task(name="sync", limits=[app.customers.per("customer").cost("cost")])
     async def sync(customer: str = "own", cost: int = 1) -> int:
         app.ran.append(customer)
         return cost
@@ -88,8 +90,8 @@ async def test_each_key_has_its_allowance_and_the_views_say_who_waits(cluster):
 async def test_cost_that_can_never_fit_is_refused_unless_its_key_allows_more(cluster):
     api, app = cluster.api, release()
     await declare(api, app)
-    await api.set_limit(app.tenant.key("large"), rate_limit=rate(10**9))
-    await api.set_limit(app.tenant, key="small", rate_limit=rate(1))
+    await api.set_limit(app.customers.key("large"), rate_limit=rate(10**9))
+    await api.set_limit(app.customers, key="small", rate_limit=rate(1))
     await app.sync.aenqueue("large", 10**8)
     for call in [("usual", 3), ("small", 2)]:
         with pytest.raises(InvalidRequest, match=r"limits\[0\].cost.*can never fit"):
@@ -118,8 +120,8 @@ async def test_pause_and_hold_stop_one_key_until_they_end(cluster):
     await api.pause_limit("tenant", key="paused")
     await api.set_limit("tenant", key="paused", max_concurrency=1)
     assert (await api.clear_limit("tenant", key="paused")).paused
-    await api.hold_limit(app.tenant.key("held"), HOUR)
-    await api.hold_limit(app.tenant.key("held"), MINUTE)
+    await api.hold_limit(app.customers.key("held"), HOUR)
+    await api.hold_limit(app.customers.key("held"), MINUTE)
     await api.hold_limit("tenant", MINUTE, key="brief")
     jobs = await app.sync.aenqueue_many([("paused",), ("held",), ("brief",), ("other",)])
     await run_briefly(api, app, 61)
@@ -172,7 +174,7 @@ async def test_limits_travel_through_schedules_workflows_children_and_reruns(clu
     api, app = cluster.api, release(100)
     app.sync.declare_schedule("declared", Every(HOUR), "declared")
 
-    @app.task(name="tick", schedule=Every(HOUR), limits=[app.tenant.per("customer")])
+    @app.task(name="tick", schedule=Every(HOUR), limits=[app.customers.per("customer")])
     def tick(customer: str = "periodic") -> None: ...
 
     @app.task(name="parent")
@@ -183,8 +185,8 @@ async def test_limits_travel_through_schedules_workflows_children_and_reruns(clu
     await app.sync.aput_schedule("put", Every(HOUR), "old")
     await app.sync.aput_schedule("put", Every(HOUR), "put")
     await Workflow(app.sync.step("step")).submit(api)
-    await api.create_workflow({"a": NewStep(queue="q", limits=[app.tenant.key("plain step")])})
-    await api.create_many([NewJob(queue="q", limits=[app.tenant.key("batch")])])
+    await api.create_workflow({"a": NewStep(queue="q", limits=[app.customers.key("plain step")])})
+    await api.create_many([NewJob(queue="q", limits=[app.customers.key("batch")])])
     await api.put_job("run", schedule=Every(HOUR), steps=Workflow(app.sync.step("run")).steps)
     await parent.aenqueue()
     original = await app.sync.aenqueue("rerun")
@@ -223,11 +225,11 @@ async def test_edited_and_rerun_jobs_wait_for_their_new_customer(cluster):
 async def test_edit_keeps_computed_and_chosen_keys_with_a_warning(cluster):
     api, app = cluster.api, release(100)
 
-    @app.task(name="fetch", limits=[app.tenant.per(lambda customer: customer.upper())])
+    @app.task(name="fetch", limits=[app.customers.per(lambda customer: customer.upper())])
     async def fetch(customer: str) -> None: ...
 
     await run_briefly(api, app)
-    chosen = app.sync.with_options(limits=[app.tenant.key("A")])
+    chosen = app.sync.with_options(limits=[app.customers.key("A")])
     for task, name in (fetch, "fetch"), (chosen, "sync"):
         job = await task.aenqueue("a")
         changed = await api.update_job(

@@ -146,6 +146,8 @@ async def test_every_write_route_has_an_idempotency_mechanism(api):
         "/v1/audit",  # a node sends it once for each backup or snapshot
         "/v1/cluster/backup/confirm",  # a receipt; see test_auth_every_endpoint
         "/v1/store/uses",  # a repeat finds them recorded; a reset has a receipt
+        "/v1/schedules/put",  # a receipt per job
+        *("/v1/tenants/{tenant}/pause", "/v1/tenants/{tenant}/resume"),  # receipts
         "/v1/schedules/apply",  # a repeat finds its jobs as it wants them
         *("/v1/schedules/declare", "/v1/queues"),  # a repeat finds its declarations in effect
         *("/v1/notification-rules/{name}", "/v1/notification-rules/{name}/test"),  # receipts

@@ -353,6 +353,9 @@ def requests_that_define(job):
     for each in (put, flow_put):
         requests.append(("putJob", each))
         requests.append(("applySchedules", {"jobs": [{"name": "new", "job": each}]}))
+    if "task" in job["payload"]:  # the endpoint takes only calls of tasks
+        of_task = {"task": job["payload"]["task"], "queue": "q", "name": "ann"}
+        requests.append(("putSchedules", {"jobs": [put | {"of_task": of_task}]}))
     for row in rows:
         sent = {"rows": [row | {"key": "k" * 32}], "seen_index": 0}
         requests.append(("sendOutboxRows", sent))

@@ -381,6 +381,8 @@ async def body_of(reply):
 
 def has_data(endpoint, reply, body):
     """A page must have items."""
+    if endpoint.id == "previewRetry":
+        return reply.status == 200 and b'"names":["' in body
     if endpoint.method == "GET" and isinstance(reply.body, dict) and endpoint.id[:3] != "get":
         return reply.status == 200 and any(x for x in reply.body.values() if isinstance(x, list))
     return reply.status < 300 and bool(body)
@@ -392,7 +394,10 @@ async def test_sensitive_argument_is_shown_only_where_it_was_asked_for(history_n
     ids = await populate(nodes) | await new_targets(nodes, "first")
     cancelled = await new_targets(nodes, "cancelled")
     await nodes.admin("POST", f"/v1/workflows/{cancelled['workflow_id']}/cancel")
+    hold = f"/v1/executions/{cancelled['execution_id']}"
+    await nodes.admin("POST", f"{hold}/fail", {"token": cancelled["token"]})
     await pay.with_options(tenant="acme", queue="tenants").submit(nodes.client(), SECRET)
+    await nodes.client().terminate_worker("gone")
     objects = await all_objects(nodes)
     leaks, empty, asked = {}, {}, set()
     reader = await nodes.create_key("prometheus", "read")
