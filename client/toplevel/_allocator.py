@@ -30,6 +30,19 @@ def gc_paused() -> Iterator[None]:
         gc.enable()
 
 
+@contextmanager
+def present_objects_frozen() -> Iterator[None]:
+    """Keep full collections short, by leaving out what exists now: modules, classes, settings.
+
+    Visiting those stops a worker for 50 ms, and longer in a large application.
+    """
+    gc.freeze()
+    try:
+        yield
+    finally:
+        gc.unfreeze()  # an exit finalizes no frozen cycle, which may hold a file's buffer
+
+
 def _skip_young_collections() -> None:
     """Move a mass of new objects to the oldest generation, without visiting each of them twice."""
     is_mass = gc.get_count()[0] > _MANY_OBJECTS

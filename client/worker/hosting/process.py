@@ -39,6 +39,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, NoReturn, cast
 
+from timeball._allocator import present_objects_frozen
 from timeball.client.api.current import working_with
 from timeball.client.handlers import process_tree
 from timeball.client.handlers.context import post
@@ -145,7 +146,8 @@ class WorkerProcess:
             try:
                 await self._start_up(startup, closing)
                 if not self._stop_requested:
-                    await self._work(worker, started)
+                    with present_objects_frozen():
+                        await self._work(worker, started)
                 self._exit_code = 0
             finally:
                 await self._shut_down(worker, [*closing, *shutdown])
