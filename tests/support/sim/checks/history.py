@@ -131,8 +131,8 @@ class History:
         self._is_owed = is_owed
         self._latest_ms = latest_ms
         self._jobs: dict[int, Job] = {}
-        self._triggered: dict[str, messages.ExecutionView] = {}
-        """Triggered runs that left memory before their schedule made a run of the same id."""
+        self._earlier: dict[str, messages.ExecutionView] = {}
+        """Triggered or skipped runs whose id a later run has taken."""
         self._ends: list[int] = []
         """The entry of everything that counts toward `keep_finished`."""
         self._largest = 0
@@ -198,9 +198,12 @@ class History:
         facts = Facts(job.queue, "" if view is None else view.state, payload, words)
         name = f"{job.id}-{execution.nominal_ms}"
         old = self.records.get(name)
-        was_triggered = old is not None and old.view is not None and old.view.origin == "trigger"
-        if was_triggered and not execution.finished_ms and origin_of(execution) is Origin.TIMETABLE:
-            self._triggered[name] = old.view
+        if old is not None and old.view is not None and not execution.finished_ms:
+            origin = origin_of(execution)
+            was_triggered = old.view.origin == "trigger" and origin is Origin.TIMETABLE
+            was_skipped = old.view.state == "skipped" and origin is Origin.BACKFILL
+            if was_triggered or was_skipped:
+                self._earlier[name] = old.view
         if old is None or (old.facts, old.finished_ms) != (facts, execution.finished_ms):
             self.records[name] = Record(facts, self.index, execution.finished_ms, view)
             if facts.outcome == "dead":
@@ -279,7 +282,7 @@ class History:
 
     def judge_listed(self, found: messages.ExecutionView, since: int) -> Iterator[str]:
         """Like `judge_view`, for a search, which also lists an earlier run of the same id."""
-        earlier = self._triggered.get(found.execution_id)
+        earlier = self._earlier.get(found.execution_id)
         facts = attrgetter("origin", "state", "reason", "finished_at")
         if earlier is None or facts(found) != facts(earlier):
             yield from self.judge_view(found, since)

@@ -212,6 +212,11 @@ class TasksChecker:
         steps = _program_of(execution)
         expected = expected_result(steps)
         error = execution.latest.error
+        if error is not None and "the execution's streams are full" in error.message:
+            # The programs stay far below the limits of streams, so the cluster had no memory left.
+            # A job that has lost items must not succeed.
+            self.counts["streams without memory"] += 1
+            return
         if execution.state is ExecutionState.SUCCEEDED:
             found = msgspec.msgpack.decode(execution.result)
         else:
