@@ -132,7 +132,7 @@ async def test_flood_delays_nobody_and_leaves_no_trace(database, tmp_path):
         await site.run(APP, SCRIPT, "close_account", "flood")
         await site.timeball(ADMIN, "job erase --tenant flood --yes")
         await client.resume_tenant("flood")
-        await cluster.restart(former_leader)
+        await cluster.restart(former_leader, timeout_s=300)  # it applies the whole journal
         await site.timeball(ADMIN, "cluster compact")
 
         for node in cluster.names:
