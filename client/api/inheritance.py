@@ -45,7 +45,8 @@ def with_inherited(options: Mapping[str, Any]) -> Mapping[str, Any]:
     """Add the running job's values to the options of a new one, where these state none."""
     if not (values := inherited_values()):
         return options
-    if isinstance(options.get("schedule"), Recurring):  # it outlasts the work that is under way
+    # A schedule runs long after this job, so it inherits neither the priority nor the key.
+    if isinstance(options.get("schedule"), Recurring):
         values = {k: v for k, v in values.items() if k == "tenant"}
     return with_derived(options, inheritable(values, options))
 
