@@ -121,12 +121,10 @@ def _alerts() -> str:
     for group in yaml.safe_load((ROOT / "configs/alerts.yml").read_text("utf-8"))["groups"]:
         for rule in group["rules"]:
             severity = rule.get("labels", {}).get("severity", "that of the cause")
-            texts = [
-                re.sub(r"{{ \$(?:labels\.)?(\w+) }}", lambda x: f"*{x[1].upper()}*", text)
-                for text in map(rule["annotations"].get, ("summary", "description"))
-            ]
-            rows.append((f"`{rule['alert']}`", severity, rule.get("for", ""), *texts))
-    return table(("alert", "severity", "after", "meaning", "what to do"), rows)
+            summary = rule["annotations"]["summary"]
+            meaning = re.sub(r"{{ \$(?:labels\.)?(\w+) }}", lambda x: f"*{x[1].upper()}*", summary)
+            rows.append((f"`{rule['alert']}`", severity, rule.get("for", ""), meaning))
+    return table(("alert", "severity", "after", "meaning"), rows)
 
 
 def _with_tables(path: Path, tables: dict[str, str]) -> str:
