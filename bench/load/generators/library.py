@@ -15,7 +15,6 @@ from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
 
-from timeball._allocator import present_objects_frozen
 from timeball.bench.load.generators.control import Control
 from timeball.bench.load.generators.submissions import Submissions
 from timeball.bench.load.plan import LIMIT, Plan, read_payload, write_payload
@@ -111,9 +110,10 @@ async def work(plan: Plan, _number: int, control: Control) -> None:
     async with client:
         worker = Worker(client, tasks=[_task_of(plan)], **options)
         await control.ready()
-        with present_objects_frozen():  # as `timeball worker` does
-            async with worker:
-                await control.stopped(lambda: client.log.settled)
+        running = asyncio.create_task(worker.run())
+        await control.stopped(lambda: client.log.settled)
+        await worker.stop()
+        await running
     # Calls that were never reported still count as deliveries.
     client.log_started()
     control.done(client.log)

@@ -1,8 +1,11 @@
 """A worker process keeps what it has loaded out of the garbage collector's way, until it exits."""
 
+import pytest
+
 PROGRAM = """
-import gc, os, signal
+import asyncio, gc, os, signal
 from timeball import App
+from timeball.client import Client, Worker
 
 app = App("shop")
 
@@ -20,17 +23,22 @@ def look() -> None:
     print("visited", any(each is loaded for each in gc.get_objects()), flush=True)
     os.kill(os.getpid(), signal.SIGTERM)
 
+async def work():
+    async with Client() as client:
+        await Worker(client, tasks=app).run()
+
 if __name__ == "__main__":
     look.enqueue()
-    app.run()
+    {start}
     del loaded
     gc.collect()
     print("ended", flush=True)
 """
 
 
-def test_collections_skip_what_a_worker_has_loaded_only_while_it_works(product):
-    product.write("tasks.py", PROGRAM)
+@pytest.mark.parametrize("start", ["app.run()", "asyncio.run(work())"])
+def test_collections_skip_what_a_worker_has_loaded_only_while_it_works(product, start):
+    product.write("tasks.py", PROGRAM.format(start=start))
     output = product.finish(product.start("tasks.py"))
     assert "visited False" in output
     assert output.endswith("closed\nended\n")
