@@ -139,4 +139,4 @@ def test_relay_warns_of_a_row_that_no_worker_can_take(timeball_sync_cluster, tmp
     with closing(sqlite3.connect(tmp_path / "shop.db")) as connection, connection:
         send.using(connection).enqueue()
     outbox.relay(client)
-    assert "through the outbox: no worker has ever served queue 'mail'" in caplog.text
+    assert "a job came through the outbox: no worker has ever served queue 'mail'" in caplog.text
