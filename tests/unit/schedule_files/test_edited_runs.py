@@ -86,6 +86,8 @@ def test_backfill_runs_the_times_that_were_skipped_once(cluster, is_archived):
         assert work() == [2, 3][:created]
         cluster.advance(seconds=5)
     assert [client.execution(run_id).state for run_id in filled.existing] == ["succeeded"] * 3
+    listed = [run.state for run in client.search_executions(job=job_id)]
+    assert listed == ["succeeded"] * 3 + ["skipped"] * 2
 
 
 def test_update_keeps_the_zone_and_the_overlap_that_it_does_not_state(cluster):

@@ -282,10 +282,13 @@ class History:
 
     def judge_listed(self, found: messages.ExecutionView, since: int) -> Iterator[str]:
         """Like `judge_view`, for a search, which also lists an earlier run of the same id."""
+        if not self._is_earlier(found):
+            yield from self.judge_view(found, since)
+
+    def _is_earlier(self, found: messages.ExecutionView) -> bool:
         earlier = self._earlier.get(found.execution_id)
         facts = attrgetter("origin", "state", "reason", "finished_at")
-        if earlier is None or facts(found) != facts(earlier):
-            yield from self.judge_view(found, since)
+        return earlier is not None and facts(found) == facts(earlier)
 
     def judge_view(self, found: messages.ExecutionView, since: int) -> Iterator[str]:
         """Check an execution as it was read, unless an entry after `since` has changed it."""
@@ -304,7 +307,8 @@ class History:
         self, search: Search, pages: list[messages.SearchPage], since: int
     ) -> Iterator[str]:
         """Compare a search with a scan of the records that no entry after `since` has changed."""
-        found = Counter(one.execution_id for page in pages for one in page.executions)
+        listed = (one for page in pages for one in page.executions)
+        found = Counter(one.execution_id for one in listed if not self._is_earlier(one))
         states = {page.history.state for page in pages} - {"complete"}
         self.counts["searches"] += 1
         self.counts["searches with a gap"] += bool(states - {"off"})
