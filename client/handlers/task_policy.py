@@ -41,22 +41,22 @@ class TaskPolicy:
         self._retry_on = None if retry_on is None else _classes(retry_on, task)
         self.strict_retry_on = self._retry_on if is_strict else None
         """The errors of hooks that are retried; None for all."""
-        self._soft_ms = 0
+        self.soft_ms = 0
         if soft_timeout_ms is not None:
             field = f"task {task!r}: soft_timeout_ms"
-            self._soft_ms = duration_ms(soft_timeout_ms, field)
-            if self._soft_ms < 1:
-                raise ValueError(f"{field} must be at least 1, or None; got {self._soft_ms}")
+            self.soft_ms = duration_ms(soft_timeout_ms, field)
+            if self.soft_ms < 1:
+                raise ValueError(f"{field} must be at least 1, or None; got {self.soft_ms}")
 
     def hard_timeout(self, timeout_ms: Duration | None) -> Duration | None:
         """Check a job's timeout against the soft one, and return it or its default."""
-        if not self._soft_ms:
+        if not self.soft_ms:
             return timeout_ms
         if timeout_ms is None:
-            return self._soft_ms + CLEANUP_MS
-        if (hard_ms := duration_ms(timeout_ms, "timeout_ms")) <= self._soft_ms:
+            return self.soft_ms + CLEANUP_MS
+        if (hard_ms := duration_ms(timeout_ms, "timeout_ms")) <= self.soft_ms:
             raise ValueError(
-                f"task {self._task!r}: the soft timeout ({self._soft_ms} ms) must be below the "
+                f"task {self._task!r}: the soft timeout ({self.soft_ms} ms) must be below the "
                 f"timeout ({hard_ms} ms), so that the task has time to clean up"
             )
         return timeout_ms
@@ -80,9 +80,9 @@ class TaskPolicy:
     ) -> Any:
         """Call a plain function."""
         context.retry_on = self._retry_on
-        if not self._soft_ms:
+        if not self.soft_ms:
             return function(**kwargs)
-        return LimitedCall(self._soft_ms, self._task, context).run(function, kwargs)
+        return LimitedCall(self.soft_ms, self._task, context).run(function, kwargs)
 
     def call_async(
         self, function: Callable[..., Any], context: ExecutionContext, /, **kwargs: Any
@@ -90,7 +90,7 @@ class TaskPolicy:
         """Call an async function."""
         context.retry_on = self._retry_on
         coroutine = function(**kwargs)
-        return LimitedCoroutine(coroutine, self._soft_ms, context) if self._soft_ms else coroutine
+        return LimitedCoroutine(coroutine, self.soft_ms, context) if self.soft_ms else coroutine
 
 
 def _classes(retry_on: object, task: str) -> tuple[type[BaseException], ...]:

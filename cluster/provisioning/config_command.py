@@ -7,13 +7,16 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import click
+from click.core import ParameterSource
 
+from timeball.cluster.api.auth.sign_on import is_unconfirmed_by_entra
 from timeball.cluster.api.auth.signing_keys import SigningKeys
 from timeball.cluster.config.address import Address
 from timeball.cluster.config.loader import load_settings
 from timeball.cluster.config.persistent_disk import require_persistent_disk
 from timeball.cluster.config.schema import ConfigError
 from timeball.cluster.config.settings import Settings
+from timeball.cluster.config.single_node import DATA_DIR, NODE, single_node_settings
 from timeball.cluster.provisioning.member_files import set_members
 from timeball.cluster.server.command_errors import reporting_errors
 from timeball.cluster.tls.credentials import load_credentials
@@ -52,12 +55,21 @@ def check(file: Path | None, option: Path | None, node: str | None, strict: bool
     """Validate a configuration file and print a summary.
 
     Exits with 0 if the file is valid and 2 if it is not. It opens no port, changes no file and
-    prints no secret, so it is safe to run beside a running node.
+    prints no secret, so it is safe to run beside a running node. Without a file, it checks the
+    variables of a single node.
     """
     path = file or option
-    if path is None:
+    # The image sets TIMEBALL_CONFIG, whether or not a file is mounted there.
+    source = click.get_current_context().get_parameter_source("option")
+    has_file = option is not None and (source is ParameterSource.COMMANDLINE or option.exists())
+    if DATA_DIR in os.environ and not (file or has_file or node):
+        settings = single_node_settings()
+        path = settings.path
+        node = NODE
+    elif path is None:
         raise click.UsageError("give the configuration file as FILE, --config or TIMEBALL_CONFIG")
-    settings = load_settings(path)
+    else:
+        settings = load_settings(path)
     keys = SigningKeys(settings) if settings.auth and settings.auth.sso else None
     keys_error = keys.error if keys else None
     if node is not None:
@@ -123,9 +135,13 @@ def _summary(settings: Settings) -> Iterator[tuple[str, str]]:
         for grant in sso.grants:
             who = ", ".join((*grant.groups, *grant.people))
             yield f"  {grant.role}", f"{who} in {', '.join(grant.queues) or 'all queues'}"
+        if is_unconfirmed_by_entra({}, sso) and {x for g in sso.grants for x in g.people} - {"*"}:
+            yield "  needs", "the optional claim xms_edov in Entra's tokens, for grants by people"
     for node in settings.nodes:
         yield "node", node.name
         yield "  http", node.http_url + _listening(node.http, node.http_bind)
+        if (hosts := settings.allowed_hosts(node)) is not None:
+            yield "  hosts", f"only {', '.join(('its own names', *hosts))}; see allowed_hosts"
         yield "  raft", str(node.raft) + _listening(node.raft, node.raft_bind)
         yield "  data", str(settings.data_dir(node.name))
 

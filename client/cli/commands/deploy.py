@@ -17,6 +17,7 @@ from timeball.client.cli.declarations import Deploy
 from timeball.client.cli.options import duration_option, flag, only_given, option, repeatable
 from timeball.client.deploy_check.check import ReplayOptions, check_jobs
 from timeball.client.deploy_check.report import Finding, JobReport
+from timeball.client.deploy_check.upgrade import upgrade_steps
 from timeball.client.messages import DeclarationResult
 from timeball.client.runtime.logs import printable
 from timeball.client.worker.hosting.discovery import WorkerStartError, discover
@@ -75,12 +76,15 @@ class _Report(msgspec.Struct):
 
     declarations: list[DeclarationResult]
     jobs: JobReport
+    upgrade: dict[str, list[str]]
+    """The steps of an upgrade of Timeball, each with the names that it concerns."""
 
 
 @deploy.command()
 @_modules
 @flag("--prune", "List what `deploy apply --prune` would remove.")
 @_queues
+@flag("--upgrade", "List the upgrade steps even if no node or worker runs the previous release.")
 @flag("--replay", f"Also replay unfinished runs with this code. {_REALLY_RUNS}")
 @option(
     "--sample N",
@@ -102,6 +106,7 @@ def check(
     modules: tuple[str, ...],
     prune: bool,
     queues: tuple[str, ...],
+    upgrade: bool,
     replay: bool,
     **sampling: Any,
 ) -> None:
@@ -122,6 +127,7 @@ def check(
                 Deploy(application, prune, queues=queues), client
             )
         )
+        steps = cli.call(lambda client: upgrade_steps(client, application, changes, forced=upgrade))
         options = ReplayOptions(**sampling) if replay else None
         if replay:
             output.note(_REALLY_RUNS)
@@ -131,7 +137,7 @@ def check(
                     client, application, options, changes, queues if prune else ()
                 )
             )
-    cli.show(_Report(changes, jobs), _render_report)
+    cli.show(_Report(changes, jobs, steps), _render_report)
     if names := declarations.not_applied(changes):
         raise click.ClickException(f"would not be applied: {', '.join(names)}")
     if jobs.hurts:
@@ -160,6 +166,10 @@ def _render_report(report: _Report) -> str:
     parts += map(_render_finding, findings[:_MAX_FINDINGS])
     if hidden := findings[_MAX_FINDINGS:]:
         parts.append(f"{len(hidden):,} more findings are listed with --json.")
+    parts += [
+        f"upgrade: {printable(', '.join(names))}\n  {printable(text)}"
+        for text, names in report.upgrade.items()
+    ]
     return "\n\n".join([*parts, _render_coverage(report.jobs)])
 
 

@@ -145,7 +145,7 @@ class SignOn:
         claim = _unverified_claim(claims, sso.name_claim)
         if claim and is_email_claim:
             raise _refused(_UNVERIFIED.format(claim))
-        if is_address and (claim or _is_unconfirmed_by_entra(claims, sso)):
+        if is_address and (claim or is_unconfirmed_by_entra(claims, sso)):
             # A directory's users are often unverified, so their groups still count.
             names = ["*"]
             why = f"The sign-on token {_UNVERIFIED.format(claim)}" if claim else _UNCONFIRMED
@@ -207,7 +207,7 @@ def _unverified_claim(claims: dict[str, Any], name_claim: str) -> str | None:
     return None
 
 
-def _is_unconfirmed_by_entra(claims: dict[str, Any], sso: SingleSignOn) -> bool:
+def is_unconfirmed_by_entra(claims: dict[str, Any], sso: SingleSignOn) -> bool:
     """Return whether a token of Entra leaves it open who owns its address."""
     if not _ENTRA.match(sso.issuer) or sso.name_claim == "upn":  # a UPN's domain is verified
         return False

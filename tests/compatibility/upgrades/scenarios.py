@@ -302,8 +302,9 @@ async def zones_of_schedules(directory: Path) -> None:
         quartz = ("job", "create", "--name", "quartz", "--cron", "0 0 12 ? 7 2")
         await timeball(old, *quartz)
         before = await times()
-        checked = (await timeball(NEW, "deploy", "check", project))["declarations"]
-        named = {each["name"] for each in checked if each["name"] in before}
+        checked = await timeball(NEW, "deploy", "check", project)
+        assert sorted(checked["upgrade"].values()) == [["quartz"], ["report"]], checked
+        named = {each["name"] for each in checked["declarations"] if each["name"] in before}
         assert named == {"default.cron", "default.weeks"}, checked
         for name in cluster.names:
             await cluster.replace(name, NEW)

@@ -56,7 +56,7 @@ def test_sample_of_many_runs_has_the_rare_place_and_ends_within_a_minute(shared_
     print(done.stdout, f"{time.monotonic() - began_s:.1f} s")
     assert done.returncode == 1, done.stderr
     assert "code outside checkpoints really runs" in done.stderr
-    assert "calls 'renamed', where the run has stored 'review'" in done.stdout, done.stderr
+    assert "'renamed' without repeating the stored receive 'review'" in done.stdout, done.stderr
     assert f"of {RUNS:,} runs, at 2 of 2 places" in done.stdout
     assert "outside a checkpoint" not in done.stdout
 

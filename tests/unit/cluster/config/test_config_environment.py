@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from timeball._system import files
 from timeball.client.cli import main
 from timeball.cluster.config import Address, ConfigError, parse_settings
 
@@ -171,6 +172,7 @@ def test_config_check_prints_a_summary_without_the_secret_and_changes_nothing(tm
         assert result.exit_code == 0, result.output
         assert "http://127.0.0.1:7001, listening on 127.0.0.2:7001" in result.stdout
         assert "api keys  not required" in result.stdout
+        assert "hosts   only its own names" in result.stdout
         assert SECRET not in result.output
     assert list(tmp_path.iterdir()) == [file]
 
@@ -189,3 +191,45 @@ def test_config_check_reports_errors_and_warnings_by_exit_code(tmp_path):
     ):
         assert result.exit_code == 2
         assert message in result.stderr
+
+
+def test_config_check_without_a_file_checks_the_variables_of_a_single_node(tmp_path, monkeypatch):
+    missing = str(tmp_path / "missing")
+    variables = {"TIMEBALL_DATA_DIR": str(tmp_path), "TIMEBALL_CONFIG": missing}  # as in the image
+    monkeypatch.delenv("TIMEBALL_DISPOSABLE_DATA")
+    monkeypatch.setattr(files, "file_system_type", lambda _: "ext4")
+    assert "environment is valid" in check(**variables).stdout
+    assert "cannot be read" in check("--config", missing, **variables).stderr
+    monkeypatch.setattr(files, "file_system_type", lambda _: "overlay")
+    refused = check(**variables)
+    assert (refused.exit_code, "lost at the next deploy" in refused.stderr) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("issuer", "who", "is_needed"),
+    [
+        ("https://sts.windows.net/1/", "people = ['ann@example.com']", True),
+        ("https://sts.windows.net/1/", "people = ['*']", False),
+        ("https://sts.windows.net/1/", "groups = ['ops']", False),
+        ("https://example.okta.com/", "people = ['ann@example.com']", False),
+    ],
+)
+def test_config_check_names_the_claim_that_entra_must_send(tmp_path, issuer, who, is_needed):
+    tables = f"""
+[[auth.keys]]
+name = "admin"
+role = "admin"
+sha256 = "{"0" * 64}"
+[auth.sso]
+issuer = "{issuer}"
+audience = "timeball"
+keys_file = "keys.json"
+[[auth.sso.grants]]
+role = "read"
+{who}
+"""
+    (file := tmp_path / "t.toml").write_text(text(tables=tables))
+    result = check(file)
+    assert result.exit_code == 0, result.output
+    assert ("xms_edov" in result.stdout) == is_needed
+    assert "hosts" not in result.stdout
