@@ -6,7 +6,7 @@ import operator
 import time
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
-from datetime import date, timedelta
+from datetime import date, datetime, timedelta
 from decimal import Decimal
 from typing import Annotated
 from uuid import uuid4
@@ -647,6 +647,75 @@ def test_a_replay_does_not_undo_what_others_have_written_to_the_store(
     jobs.finish()
     assert store.get(("users",), "ann").value == {"likes": "coffee"}
     assert len(store.search(("notes",))) == 2
+
+
+@pytest.mark.parametrize("get", ["get", "aget"])
+@pytest.mark.parametrize("new_key", [uuid4, datetime.now], ids=["uuid", "time"])
+def test_a_replay_reads_what_it_has_put_under_a_made_up_key(jobs, get, new_key):
+    async def remember(_, store: BaseStore):
+        store.put(("notes",), key := str(new_key()), value={"likes": "tea"})
+        await current_execution().sleep("pause", HOUR)
+        item = store.get(("notes",), key) if get == "get" else await store.aget(("notes",), key)
+        return {"answers": [item.key == key, item.value]}
+
+    store = InMemoryStore()
+    ask = replayed(graph_of(remember, store=store), read=operator.itemgetter("answers"))
+    assert jobs.run(ask) == [True, {"likes": "tea"}]
+    assert len(store.search(("notes",))) == 1
+
+
+@pytest.mark.parametrize("is_stored", [False, True], ids=["made up", "checkpointed"])
+@pytest.mark.parametrize("use", ["put", "delete", "search"])
+def test_a_replay_is_parked_before_it_misses_the_item_of_a_made_up_key(jobs, use, is_stored):
+    def new_id() -> str:
+        return str(uuid4())
+
+    def draft(_, store: BaseStore):
+        namespace = "drafts", (checkpointed(new_id) if is_stored else new_id)()
+        store.put(namespace, "mail", {"sent": False})
+        current_execution().sync.receive("approval")
+        arguments = {"put": ["mail", {"sent": True}], "delete": ["mail"], "search": []}[use]
+        getattr(store, use)(namespace, *arguments)
+
+    store = InMemoryStore()
+    jobs.start(replayed(graph_of(draft, store=store), "invoke"))
+    jobs.send("approval", True)
+    expected = [{"sent": False}]
+    if is_stored:
+        jobs.finish()
+        expected = {"put": [{"sent": True}], "delete": []}.get(use, expected)
+    else:
+        (error,) = jobs.cluster.errors
+        assert "a new UUID in its key" in str(error)
+        assert "move the live or random value that they depend on into a checkpoint" in str(error)
+    assert [each.value for each in store.search(("drafts",))] == expected
+
+
+def test_a_replay_goes_on_with_real_ids_in_another_order_and_with_another_day(jobs):
+    users = [str(uuid4()), str(uuid4())]
+    today = ["2026-01-01"]
+
+    def remember(_, store: BaseStore):
+        for user in users:
+            store.put(("memories", user), str(uuid4()), {})
+            store.put(("users",), user, {})
+        store.put(("days",), today[0], {"is_done": False})
+        current_execution().sync.receive("approval")
+        assert [store.get(("users",), user) for user in users] == [None, None]
+        for user in users:
+            store.put(("counts",), user, {"of": len(store.search(("memories", user)))})
+        store.put(("days",), today[0], {"is_done": True})
+        assert store.get(("days",), today[0]).value == {"is_done": True}
+        current_execution().sync.receive("end")
+
+    store = InMemoryStore()
+    jobs.start(replayed(graph_of(remember, store=store), "invoke"))
+    for user in users:
+        store.delete(("users",), user)
+    users.reverse()
+    today[0] = "2026-01-02"
+    assert jobs.send("approval", True) == "suspended"
+    assert [each.value for each in store.search(("counts",))] == [{"of": 1}] * 2
 
 
 def test_a_replay_fills_the_memory_store_of_another_process(jobs):
