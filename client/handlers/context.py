@@ -25,9 +25,14 @@ from timeball.client.definitions.sensitive import Masker, arguments_in, names_in
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers.attempt_output import AttemptOutput, pack_progress
-from timeball.client.handlers.durable_methods import BATCH_NOTE, Durable, DurableMethods, HasDurable
+from timeball.client.handlers.durable_methods import (
+    BATCH_NOTE,
+    Durable,
+    DurableMethods,
+    HasDurable,
+    RunLimits,
+)
 from timeball.client.handlers.enqueue_log import Enqueues
-from timeball.client.handlers.limit_methods import RunLimits
 from timeball.client.messages import Delivery, NewStep, StepContext, clip
 from timeball.client.messages.durations import duration_first, either
 from timeball.client.messages.internal_records import is_internal

@@ -152,6 +152,12 @@ def _call_in_scope(scope: Scope, function: Handler, context: ExecutionContext) -
         return function(context)
 
 
+def call_with_note(name: str, value: str, function: Handler, context: ExecutionContext) -> object:
+    """Call a handler in another process, which does not get the notes of its worker."""
+    context.notes[name] = value
+    return function(context)
+
+
 class ThreadPool:
     """Threads that are started on demand. The caller limits how much work it submits at a time.
 

@@ -9,8 +9,8 @@ import secrets
 from functools import partial
 
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.executors import HandlerSpec
-from timeball.client.handlers.transaction_methods import KEY_PREFIX_NOTE, call_with_key_prefix
+from timeball.client.handlers.durable_methods import KEY_PREFIX_NOTE
+from timeball.client.handlers.executors import HandlerSpec, call_with_note
 
 
 class TransactionKeys:
@@ -24,5 +24,5 @@ class TransactionKeys:
         context.notes[KEY_PREFIX_NOTE] = self._prefix
         if handler.run_in != "process":
             return handler
-        function = partial(call_with_key_prefix, self._prefix, handler.function)
+        function = partial(call_with_note, KEY_PREFIX_NOTE, self._prefix, handler.function)
         return handler._replace(function=function)

@@ -31,7 +31,7 @@ from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.durable.replay.waits import Waits
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import COLLECTING, INSIDE, Durable
-from timeball.client.handlers.limit_methods import Acquired, SyncAcquired
+from timeball.client.handlers.durable_results import Acquired, SyncAcquired
 from timeball.client.messages import PER_TENANT, Checkpoint, LimitUse, digest_of
 from timeball.client.messages.internal_records import CANCELLED, RENEWAL, is_internal
 from timeball.client.runtime.running import calling_execution

@@ -37,9 +37,9 @@ from timeball.client.durable.record.calls import (
 )
 from timeball.client.durable.record.uncommitted import SessionWatch
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
+from timeball.client.handlers.durable_methods import KEY_PREFIX_NOTE
 from timeball.client.handlers.executors import is_async
 from timeball.client.handlers.soft_timeout.delivery import FAILURES
-from timeball.client.handlers.transaction_methods import KEY_PREFIX_NOTE
 from timeball.client.runtime.sqlstate import sqlstate_of
 from timeball.client.transport.scopes import current_loop
 

@@ -25,7 +25,7 @@ from timeball.client import (
 )
 from timeball.client.api.stored_values import StoreCalls
 from timeball.client.fencing import sqlite
-from timeball.client.handlers.transaction_methods import KEY_PREFIX_NOTE
+from timeball.client.handlers.durable_methods import KEY_PREFIX_NOTE
 from timeball.client.testing import ImmediateCluster, VirtualCluster
 
 LATE = Retry(max_attempts=3, initial_ms=HOUR, max_ms=HOUR)
