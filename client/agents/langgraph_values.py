@@ -76,7 +76,6 @@ class ResultCodec:
         return stored
 
     def load(self, stored: Any) -> Any:
-        """Reverse `dump`."""
         try:
             return self._decode(calls.restored(stored))
         except (CheckpointMismatch, TypeError, ValueError) as error:

@@ -20,7 +20,6 @@ class WholeRequest:
     """A `CacheIdentity` that passes a request on as it is. The framework's own one is opaque."""
 
     def project(self, params: object) -> tuple[object, ...]:
-        """Return the `cache_key`."""
         return (params,)
 
 

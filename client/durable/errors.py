@@ -15,8 +15,8 @@ NonRetryable
 from __future__ import annotations
 
 from collections.abc import Sequence
+from hashlib import blake2b
 
-from timeball.client.durable.accepted import difference_of
 from timeball.client.handlers.outcomes import FailsEveryRun, RetriedAnyway
 from timeball.client.handlers.read_log import KEEP_IT
 from timeball.client.messages import ChildError
@@ -61,7 +61,12 @@ class CheckpointMismatch(RetriedAnyway):
         super().__init__(message)
         self.stored = stored
         self.new = new
-        self.difference = difference_of(keys)
+        self.difference = ".".join(map(digest_of_key, keys))
+
+
+def digest_of_key(key: str) -> str:
+    """Return a key as a difference has it, because a name may be long or sensitive."""
+    return blake2b(key.encode(errors="replace"), digest_size=6).hexdigest()
 
 
 class TransactionInDoubt(RetriedAnyway):

@@ -43,7 +43,6 @@ class Tail:
 
     @property
     def kept(self) -> bytes:
-        """The retained bytes."""
         return bytes(self._kept)
 
 

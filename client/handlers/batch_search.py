@@ -57,7 +57,6 @@ class BatchSearch(Generic[T]):
         return [job for part in self._parts for job in part]
 
     def take_all(self) -> list[T]:
-        """Remove and return the jobs that wait."""
         jobs = self.waiting()
         self._parts = []
         return jobs

@@ -177,10 +177,6 @@ def post(loop: asyncio.AbstractEventLoop, callback: Callable[..., object], *args
         loop.call_soon_threadsafe(callback, *args)
 
 
-def _ignore() -> None:
-    """Do nothing."""
-
-
 class WorkerAccess(NamedTuple):
     """What a handler can use of its worker. `target` is None in another process."""
 
@@ -205,7 +201,6 @@ class _WorkerSide(HasDurable):
         "delivery",
         "durable",
         "follow_ups",
-        "handler",
         "loss",
         "may_finish",
         "must_stop",
@@ -215,7 +210,6 @@ class _WorkerSide(HasDurable):
         "retry_on",
         "started_work",
         "task_call",
-        "tell_progress",
         "warnings",
         "worker_access",
     )  # fmt: skip
@@ -229,8 +223,6 @@ class _WorkerSide(HasDurable):
         """Whether it is cancelled, but may still store its running checkpoints."""
         self.packed_progress: bytes | None = None
         """The latest progress, in MessagePack."""
-        self.tell_progress: Callable[[], None] = _ignore
-        """Called in any thread after each change of the progress (for a handler's process)."""
         self.follow_ups: FollowUps | None = None
         """What the completion will carry."""
         self.worker_access: WorkerAccess | None = None
@@ -249,7 +241,6 @@ class _WorkerSide(HasDurable):
         """The jobs that the handler has enqueued, once there are any."""
         self.task_call: tuple[Any, Mapping[str, Any]] | None = None
         """The `Parameters` of the task, and the arguments that it has got."""
-        """The function that is called with this context."""
         self._signals: dict[str, Signal] | None = None
 
     def _signal(self, name: str) -> Signal:
@@ -345,9 +336,7 @@ class _WorkerSide(HasDurable):
         self.output.replace(replaces, data)
 
     def set_packed_progress(self, packed: bytes) -> None:
-        """Record progress that is already encoded."""
         self.packed_progress = packed
-        self.tell_progress()
         if self.worker_access is not None:
             self.worker_access.on_progress(self.delivery.token)
 
@@ -423,7 +412,6 @@ class _WorkerSide(HasDurable):
         return self._signal("for the worker").calling(callback)
 
     def cancel(self, may_finish: bool = False, overdue: bool = False) -> None:
-        """Mark the job as cancelled."""
         if overdue:
             self.notes.setdefault(OVERDUE_NOTE, may_finish)
         self.may_finish = may_finish
@@ -483,10 +471,6 @@ class ExecutionContext(DurableMethods, _WorkerSide):
             # must not be reported.
             self.forfeit()
         return loss
-
-    @error.setter
-    def error(self, error: LeaseLost | None) -> None:
-        self.loss = error
 
     @property
     def lost(self) -> Signal:

@@ -179,6 +179,13 @@ def serve(pipe: Connection) -> None:
         child.work()
 
 
+def flush_output() -> None:
+    """Write what is buffered of standard output and error, if they are usable."""
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(AttributeError, OSError, ValueError):
+            stream.flush()
+
+
 def _outcome(
     ended: bytes | BaseException, context: ExecutionContext
 ) -> bytes | Failed | Suspension | None:
@@ -261,9 +268,7 @@ class _Child:
             free_frames(context)
             del ended
             self._context = None
-            for stream in (sys.stdout, sys.stderr):  # this process ends by being killed
-                with contextlib.suppress(AttributeError, OSError, ValueError):
-                    stream.flush()
+            flush_output()  # this process ends by being killed
             # A thread that the handler has left may still add an error, which cannot be pickled.
             if notes := {k: v for k, v in context.notes.copy().items() if k != ERRORS_NOTE}:
                 self._send(Update(context.token, _add_notes, (notes,)))
@@ -297,12 +302,12 @@ class _Child:
                 # This thread creates the context, so that an `Interrupt` behind the `Run` finds it.
                 context = self._context = ExecutionContext(_decode_delivery(message.delivery))
                 context.output = ForwardedOutput(partial(self._send_logged, context.token))
-                context.tell_progress = self._progress_changed.set
                 context.worker_access = WorkerAccess(
                     message.worker,
                     self.client,
                     None,
                     durable=partial(self._durable, message.durable, time.monotonic()),
+                    on_progress=lambda _: self._progress_changed.set(),
                 )
                 self._runs.put((message, context))
             elif isinstance(message, Interrupt):

@@ -320,7 +320,6 @@ class _Process:
                 self._process.kill()
 
     def close(self) -> None:
-        """Kill the process and free its resources."""
         self.kill()
         if self._guard is not None:
             self._guard.dismiss()

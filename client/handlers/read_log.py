@@ -309,7 +309,6 @@ class ReadLog:
         return f"{_REFUSED}{request} {self._asked[request] + 1}" in self._earlier
 
     def add_refusal(self, request: str, problem: Problem) -> None:
-        """Keep a refusal."""
         self._add(f"{_REFUSED}{request} {self._count(request)}", 0, problem)
 
     def keeps_refusal(self) -> bool:

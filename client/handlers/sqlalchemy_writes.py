@@ -60,7 +60,6 @@ class SqlAlchemyWrites:
         _block.set(self)
 
     def close(self) -> None:
-        """End the block."""
         _block.set(None)
         _remember(*self._unsent)  # the block may have run in a copy of this context
 

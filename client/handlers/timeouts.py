@@ -51,7 +51,7 @@ def stack_of(context: ExecutionContext, task: asyncio.Task[None] | None = None) 
     """Render the current stack of a handler; "" if it is not running in this process."""
     frames = next((frames for frames, _ in _threads_of(context)), None)
     if frames is None:
-        frames = [] if task is None else list(_awaiting(task.get_coro()))
+        frames = [] if task is None else list(awaiting_frames(task.get_coro()))
     while frames and _module(frames[0]).startswith("timeball.client."):
         del frames[0]
     if not frames or _module(frames[0]).startswith("multiprocessing."):  # it waits for a process
@@ -101,7 +101,8 @@ def _owner_of(function: object) -> object:
     return getattr(getattr(function, "func", function), "__self__", None)
 
 
-def _awaiting(coroutine: object) -> Iterator[FrameType]:
+def awaiting_frames(coroutine: object) -> Iterator[FrameType]:
+    """Yield the frames of a suspended coroutine, outermost first."""
     while (frame := getattr(coroutine, "cr_frame", None)) is not None:
         yield frame
         coroutine = getattr(coroutine, "cr_await", None)

@@ -14,6 +14,7 @@ from typing import Any
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.exits import ORIGINS
 from timeball.client.handlers.threads import HANDLER_THREADS
+from timeball.client.handlers.timeouts import awaiting_frames
 from timeball.client.runtime.running import IN_POOL
 from timeball.client.transport.scopes import current_loop
 
@@ -46,7 +47,7 @@ def _frames(
     if task is not None and current_loop() is None:
         yield from _running(task.get_coro())
     while task is not None:
-        yield from reversed(list(_awaiting(task.get_coro())))
+        yield from reversed(list(awaiting_frames(task.get_coro())))
         # A library's task has no frame of the user's, so the search goes on in the task that made
         # it.
         origin = ORIGINS.get(task)
@@ -67,12 +68,6 @@ def _running(coroutine: Any) -> list[FrameType]:
             if outermost in frames:
                 return frames[: frames.index(outermost) + 1]
     return []
-
-
-def _awaiting(coroutine: Any) -> Iterator[FrameType]:
-    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
-        yield frame
-        coroutine = coroutine.cr_await
 
 
 def _package_of(frame: FrameType) -> str:

@@ -75,7 +75,6 @@ class OutgoingCall(NamedTuple):
 
     @property
     def hooks(self) -> tuple[Hook, ...]:
-        """The task's `before_enqueue` hooks."""
         return () if self.task is None else self.task._hooks.before_enqueue
 
 

@@ -116,7 +116,6 @@ class Throttle:
         return 0 if self.in_flight < self.window else None
 
     def sent(self) -> None:
-        """Record that a request is in flight."""
         self.in_flight += 1
 
     def ended(self) -> None:
@@ -124,7 +123,6 @@ class Throttle:
         self.in_flight -= 1
 
     def succeeded(self) -> None:
-        """Record a successful response."""
         self.window = min(self.max_window, self.window + 1)
 
     def back_off(self, now_ms: int, pause_ms: int) -> None:

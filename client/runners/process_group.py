@@ -230,7 +230,6 @@ class _Pipe:
         asyncio.get_running_loop().add_reader(file.fileno(), self._read)
 
     def close(self) -> None:
-        """Stop reading."""
         if not self.closed.is_set():
             asyncio.get_running_loop().remove_reader(self._file.fileno())
             self._file.close()
@@ -259,7 +258,6 @@ class _Input:
         self._write()
 
     def close(self) -> None:
-        """Stop writing."""
         if not self._file.closed:
             asyncio.get_running_loop().remove_writer(self._file.fileno())
             self._file.close()

@@ -79,7 +79,6 @@ class Catalog:
                 self._use(reacting, reaction.queue)
 
     def can_run(self, queue: str, name: str) -> bool:
-        """Return whether there is a task for a job."""
         if (task := self.find(queue, name)) is not None:
             self._use(task, queue)
         return task is not None

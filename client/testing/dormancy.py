@@ -101,7 +101,6 @@ class Dormancy:
             self.wake()
 
     async def send(self, send: Send, sender: Sender) -> Reply | NoReply:
-        """Send a request with `sender`."""
         self._time.check_loop()
         if send.method == "GET" and send.headers.get("Prefer", "").startswith("wait="):
             return await self._wait_for_end(send, sender)

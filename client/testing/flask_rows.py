@@ -23,7 +23,6 @@ class FlaskRows:
         """By session, how many jobs had run when it was last reloaded."""
 
     def note_job(self) -> None:
-        """Note that a job starts."""
         self._jobs += 1
 
     def refresh(self, is_running_jobs: Callable[[], bool]) -> None:

@@ -115,7 +115,6 @@ class InlineNode:
         return self.cluster.client()
 
     def stop(self) -> None:
-        """Shut the node down."""
         try:
             self.step(self.cluster.__aexit__(None, None, None))
         finally:
@@ -153,7 +152,6 @@ class InlineNode:
         return report, await self.claim() if claim else None
 
     async def write_checkpoint(self, item: CheckpointWrite) -> CheckpointResult:
-        """Write a checkpoint of a running attempt."""
         (result,) = await self._client.write_checkpoints([await self._client._with_stored(item)])
         await self._record()
         return await self._client._load_checkpoint(result)

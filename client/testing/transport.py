@@ -58,11 +58,9 @@ class VirtualNetwork:
 
     @property
     def is_cut(self) -> bool:
-        """Whether it blocks requests."""
         return self._cut
 
     def mend(self) -> None:
-        """Let requests through again."""
         self._cut = False
 
     def end(self) -> None:
@@ -164,7 +162,6 @@ class DirectStream:
         return part
 
     async def close(self) -> None:
-        """Stop reading."""
         await self._run(self._close())
 
     async def _close(self) -> None:
@@ -194,7 +191,6 @@ class DirectTransport:
         return await self._run(self._network.open(send, self._run))
 
     async def close(self) -> None:
-        """Refuse further requests."""
         self._closed = True
 
 

@@ -29,6 +29,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
 
+from timeball.client.durable.replay.idleness import wake
 from timeball.client.runtime.running import EXECUTION, SOFT_TIMEOUT, WATCH
 
 T = TypeVar("T")
@@ -184,7 +185,7 @@ class VirtualTime:
         self.check_loop()
         reached = self._loop.create_future()
         at_s = self._begin_s + (instant_ms - self._start_ms) / 1_000
-        timer = self._loop.call_at(at_s, _end, reached)
+        timer = self._loop.call_at(at_s, wake, reached)
         with self.asked():
             try:
                 await reached
@@ -271,7 +272,7 @@ class VirtualTime:
         waiting = self._at_rest
         self._at_rest = []
         for future in waiting:
-            _end(future)
+            wake(future)
         return bool(waiting)
 
     def _move(self, by_s: float) -> None:
@@ -298,8 +299,3 @@ class VirtualTime:
 def real_s(clock: Callable[[], float] = time.monotonic) -> float:
     """Read the real clock. freezegun does not replace a default argument."""
     return clock()
-
-
-def _end(future: asyncio.Future[None]) -> None:
-    if not future.done():
-        future.set_result(None)

@@ -56,13 +56,10 @@ _POSTPONED_NOTE = "postponed for the store"
 
 
 class QueueSlots(Protocol):
-    """The slots of a queue."""
+    """See `Slots`."""
 
-    def give_up_slot(self, lease: Lease) -> None:
-        """Free the slot of a handler that only waits."""
-
-    def regain_slot(self, lease: Lease) -> asyncio.Future[None]:
-        """Take a slot again."""
+    def give_up_slot(self, lease: Lease) -> None: ...
+    def regain_slot(self, lease: Lease) -> asyncio.Future[None]: ...
 
 
 class Transfers:

@@ -167,8 +167,8 @@ INTERNAL = {
     "Backoff": "bound_ms draw_ms",
     "Client": "connection_settings direct_urls rng surroundings",
     "ExecutionContext": "add_output cancel follow_ups is_interrupted lose output packed_progress "
-    "durable limit_holder start_durable set_packed_progress stop tell_progress worker_access "
-    "annotations enqueues handler masker may_finish notes retry_on started_work task_call warnings",
+    "durable limit_holder start_durable set_packed_progress stop worker_access "
+    "annotations enqueues masker may_finish notes retry_on started_work task_call warnings",
     "InvalidRequest": "at",
     "MethodNotAllowed": "among",
     "EventsGone": "before",

@@ -65,7 +65,7 @@ def test_commands_routes_and_settings_still_exist(part):
 def test_only_what_the_reference_shows_is_recorded():
     documented = python_interface.documented()
     assert {"timeball:App", "timeball.client:ExecutionContext.progress"} <= documented.keys()
-    assert "timeball.client:ExecutionContext.tell_progress" not in documented
+    assert "timeball.client:ExecutionContext.add_output" not in documented
     assert "keyword urls" in documented["timeball.client:Client"]
     assert "keyword transport" not in documented["timeball.client:Client"]
     assert not [name for name in documented if name.startswith("timeball.wheel")]

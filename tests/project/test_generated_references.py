@@ -51,8 +51,8 @@ def test_every_public_member_is_in_the_reference_or_deliberately_left_out(refere
 def test_the_reference_leaves_out_internals_and_arguments_for_tests(reference):
     text = "".join(reference.pages().values())
     assert "### `ExecutionContext.progress`" in text
-    assert "tell_progress" in INTERNAL["ExecutionContext"]
-    for internal in ("tell_progress", "set_packed_progress", "surroundings", "For tests:"):
+    assert "add_output" in INTERNAL["ExecutionContext"]
+    for internal in ("add_output", "set_packed_progress", "surroundings", "For tests:"):
         assert internal not in text
 
 

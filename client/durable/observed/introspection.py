@@ -93,21 +93,12 @@ def is_working(
     return bool(wanted) and not wanted <= {id(x) for task in resting for x in _entered_by(task)}
 
 
-def is_waiting_for(task: Task, other: Task, in_race: bool = True) -> bool:
-    """Whether a task awaits another, directly or through joins. False if it cannot tell.
-
-    An `asyncio.wait` that may return before the other has ended counts only with `in_race`.
-    """
+def is_waiting_for(task: Task, other: Task) -> bool:
+    """Whether a task awaits another, directly or through joins. False if it cannot tell."""
     found: list[Future] = [other]
     for future in found:
         found += [join for join in _joins_of(future) if join not in found]
-    return getattr(task, "_fut_waiter", None) in found and (
-        in_race
-        or not any(
-            each.get("timeout_handle") or each.get("return_when") == asyncio.FIRST_COMPLETED
-            for each in map(_closure_of, _callbacks(other))
-        )
-    )
+    return getattr(task, "_fut_waiter", None) in found
 
 
 def awaited_by(task: Task) -> Future | None:

@@ -154,7 +154,6 @@ class Arguments:
             self._unstored[key] = value
 
     def queue_facts(self) -> None:
-        """Queue the hashes that are not stored."""
         hashes = self._unstored
         self._unstored = {}
         if hashes:

@@ -2,22 +2,25 @@
 
 `catch_up` finds the calls that are new or left out, `arguments` those with other arguments, and the
 integrations of agents the answers that are to another question.
+
+A difference consists of *keys*, such as "left out: charge", which name what would have to be
+allowed. When an operator lets the run go on, the cluster stores it in the name of a checkpoint.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import NoReturn
 
-from timeball.client.durable.accepted import Accepted
-from timeball.client.durable.errors import CheckpointMismatch
+from timeball.client.durable.errors import CheckpointMismatch, digest_of_key
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import SCRIPT_NOTE
 from timeball.client.messages import Checkpoint
+from timeball.client.messages.internal_records import ACCEPTED
 
 _REMEDY = (
     "If a deploy has changed the calls here, roll it back, or guard the change with run.patched. "
@@ -34,6 +37,17 @@ _SCRIPT_REMEDY = (
 def in_words(call: DurableCall | Checkpoint) -> str:
     """Return a call as a message names it, such as "step 'charge'"."""
     return f"{'step' if call.kind == 'value' else call.kind} {call.name!r}"
+
+
+class Accepted:
+    """The keys of the accepted differences, given the names of a run's checkpoints."""
+
+    def __init__(self, names: Iterable[str]) -> None:
+        differences = [name.removeprefix(ACCEPTED) for name in names if name.startswith(ACCEPTED)]
+        self._digests = {digest for each in differences for digest in each.split(".")}
+
+    def __contains__(self, key: str) -> bool:
+        return bool(self._digests) and digest_of_key(key) in self._digests
 
 
 class Differences:

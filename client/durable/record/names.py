@@ -33,11 +33,6 @@ def checked_name(name: object) -> str:
     return name
 
 
-def unnumbered(name: str) -> str:
-    """Return the scoped name of a call, given its numbered one."""
-    return _NUMBERED.sub("", name)
-
-
 @dataclass(slots=True)
 class _Use:
     branch: object

@@ -145,7 +145,6 @@ class Interruptions:
     # --- recording ---------------------------------------------------------------------------
 
     def note_made(self, name: str) -> None:
-        """Record that the handler makes a call."""
         self._table.made.add(name)
         if self._new_expiries:
             self._made_after[name] = next(reversed(self._new_expiries))

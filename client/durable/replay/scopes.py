@@ -65,7 +65,6 @@ class Scopes:
 
     @contextmanager
     def enter(self, name: str, is_passive: bool) -> Iterator[None]:
-        """Open a scope inside the current one."""
         if not isinstance(name, str):
             raise TypeError(f"the first argument of scope is its name, got {clip(repr(name), 80)}")
         if not name:

@@ -16,10 +16,10 @@ from timeball.client.runtime.logs import (
     flush_each_printed_line,
     formatter,
 )
+from timeball.client.runtime.release import VERSION
 from timeball.client.runtime.stderr_handler import StderrHandler
 from timeball.client.tasks import Task
 from timeball.client.worker.hosting.locations import innermost, location_of_error
-from timeball.client.worker.registration import client_version
 
 log = logging.getLogger("timeball.worker")
 
@@ -75,7 +75,7 @@ def log_banner(
 ) -> None:
     """Log the cluster, and each queue with its tasks."""
     enable_own_loggers()
-    log.info("timeball %s, cluster %s", client_version(), ", ".join(urls))
+    log.info("timeball %s, cluster %s", VERSION, ", ".join(urls))
     for queue, slots in sorted(concurrency.items()):
         names = sorted(task.name for task in tasks if task.queue == queue)
         log.info("queue %r, %d at a time: %s", queue, slots, ", ".join(names))

@@ -42,7 +42,6 @@ class ExitDeadline:
         self._at_s = math.inf
 
     def close(self) -> None:
-        """End the thread."""
         self._closed.set()
 
     def _watch(self) -> None:

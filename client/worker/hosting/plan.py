@@ -112,7 +112,6 @@ class WorkerPlan:
         self.shutdown = [*settings.on_shutdown, *program.shutdown]
         # The rest of a generator, after its `yield`, is a shutdown hook too.
         self.has_shutdown = bool(self.shutdown) or any(map(is_generator, self.startup))
-        self.schedule_names = self._periodic.names if self.declares_schedules else set()
 
     def open_worker(
         self, force_declarations: bool = False

@@ -28,7 +28,6 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import contextlib
 import logging
 import math
 import multiprocessing
@@ -43,6 +42,7 @@ from timeball._allocator import present_objects_frozen
 from timeball.client.api.current import working_with
 from timeball.client.handlers import process_tree
 from timeball.client.handlers.context import post
+from timeball.client.handlers.process_main import flush_output
 from timeball.client.runtime.log_thread import wait_briefly_for
 from timeball.client.worker.hosting.abandoned_handlers import report_at_exit, report_when_ended
 from timeball.client.worker.hosting.exit_deadline import ExitDeadline
@@ -363,7 +363,7 @@ class WorkerProcess:
             is_working = session is not None and not session.task.done()
             if session is not None and is_working:
                 self._cut_off(session)
-            wait_briefly_for(_flush_output)  # a flush blocks if nothing reads the output
+            wait_briefly_for(flush_output)  # a flush blocks if nothing reads the output
             supervisor = self._supervisor
             if supervisor is not None and self._worker is not None and self._lives_on(is_working):
                 none = Abandoned.of((), self._worker.client.connection_settings)
@@ -393,9 +393,3 @@ class WorkerProcess:
         if self._supervising is not None:
             return not self._supervising.done()
         return is_working and not self._session.stopping  # a stuck handler blocks its event loop
-
-
-def _flush_output() -> None:
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(AttributeError, OSError, ValueError):
-            stream.flush()

@@ -165,22 +165,15 @@ def run_worker(
         # `resumes` means that this process had a stuck task, and has run `exec` to become a
         # supervisor.
         if processes > 1 or hosting.recycles or reload or supervisor.resumes:
-            _supervise(supervisor)
+            settle_logging()
+            asyncio.run(supervisor.run())
         else:
             _work_alone(settings, connection, hosting, supervisor)
 
 
 def run_in_program(settings: WorkerSettings, connection: ConnectionSettings, drain_ms: int) -> None:
     """Work for `App.run`. A stuck task gets no new process, which would repeat the whole script."""
-    hosting = _Hosting(
-        processes=1,
-        max_jobs=None,
-        max_memory_bytes=None,
-        reload=False,
-        timeouts=_stop_timeouts(drain_ms, None, kill_grace_ms=None),
-        health="",
-        tracebacks=False,
-    )
+    hosting = _Hosting(_stop_timeouts(drain_ms, None, kill_grace_ms=None))
     supervisor = Supervisor(1, drain_ms, duration_ms(settings.lease_ms, "lease"), reload=False)
     _work_alone(settings, connection, hosting, supervisor)
 
@@ -189,13 +182,13 @@ def run_in_program(settings: WorkerSettings, connection: ConnectionSettings, dra
 class _Hosting:
     """The arguments of `run_worker` that describe its processes."""
 
-    processes: int
-    max_jobs: int | None
-    max_memory_bytes: int | None
-    reload: bool
     timeouts: StopTimeouts
-    health: str
-    tracebacks: bool
+    processes: int = 1
+    max_jobs: int | None = None
+    max_memory_bytes: int | None = None
+    reload: bool = False
+    health: str = ""
+    tracebacks: bool = False
 
     def __post_init__(self) -> None:
         for what in ("processes", "max_jobs", "max_memory_bytes"):
@@ -225,11 +218,6 @@ def _stop_timeouts(
         duration_ms(recycle_drain_ms, "recycle_drain_ms"),
         None if kill_grace_ms is None else duration_ms(kill_grace_ms, "kill_grace_ms"),
     )
-
-
-def _supervise(supervisor: Supervisor) -> None:
-    settle_logging()
-    asyncio.run(supervisor.run())
 
 
 def _work_alone(

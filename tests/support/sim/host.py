@@ -35,7 +35,7 @@ def simulated_host(loop: SimLoop, seed: int) -> Iterator[None]:
         mock.patch.multiple(
             build_info, core=lambda: _NAME, allocator=lambda: _NAME, version=lambda: _VERSION
         ),
-        mock.patch.object(registration, "client_version", return_value=_VERSION),
+        mock.patch.object(registration, "VERSION", _VERSION),
         mock.patch.object(socket, "gethostname", return_value=_NAME),
         mock.patch.object(uuid, "uuid4", side_effect=lambda: uuid.UUID(int=rng.getrandbits(128))),
         mock.patch.object(scopes, "time", SimpleNamespace(monotonic=loop.time)),
