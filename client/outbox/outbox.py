@@ -23,7 +23,7 @@ from timeball.client.messages import (
 from timeball.client.messages.durations import either
 from timeball.client.outbox import adapters, held_rows, table
 from timeball.client.outbox.adapters.base import Database, Engine
-from timeball.client.outbox.backlog import tenant_of
+from timeball.client.outbox.backlog import summary_of
 from timeball.client.outbox.errors import NotCommitted, RowPending
 from timeball.client.outbox.table import OutboxTable, State, StoredRow
 from timeball.client.outbox.waiting import ID_PREFIX, relay_once, wait_for_row
@@ -165,8 +165,8 @@ class Outbox:
         """
         text = tenant_text(tenant)
         with self._table() as rows:
-            found = rows.with_ids(list(rows.unsent()))
-            keys = [row.key for _, row in found if tenant_of(row) == text]
+            found = rows.with_keys(list(rows.unsent()))
+            keys = [row.key for row in found if summary_of(row).tenant == text]
             for start in range(0, len(keys), table.BATCH):
                 results = dict.fromkeys(keys[start : start + table.BATCH], _DISCARDED)
                 rows.drop_pending(results)

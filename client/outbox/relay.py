@@ -104,7 +104,7 @@ class Relay:
             table.take_lease(self._name, "")
 
     def _serve(self, link: Link, table: OutboxTable, sender: Sender) -> None:
-        tend_s = yield_until_s = busy_s = 0.0
+        tend_s = report_s = yield_until_s = busy_s = 0.0
         backlog = Backlog(table, self._database.name, self._name)
         min_poll_s, max_poll_s = _POLL_S[link.dialect]
         while not self._stopped.is_set():
@@ -115,7 +115,10 @@ class Relay:
                     self._recovered()
                     self._stopped.wait(_STANDBY_S)
                     continue
-                backlog.report(sender)
+                if time_s >= report_s:
+                    backlog.report(sender)
+                    # A report lists all rows that wait, so it gets at most half of the time.
+                    report_s = 2 * time.monotonic() - time_s
                 self._tend(table, sender)
                 tend_s = time.monotonic() + _TEND_S
             if not sender.send():

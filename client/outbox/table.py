@@ -171,8 +171,11 @@ class OutboxTable:
     def pending_among(self, keys: Sequence[str]) -> list[NewRow]:
         """Return the pending rows that have these keys."""
         parts = (keys[start : start + BATCH] for start in range(0, len(keys), BATCH))
-        found = (self._pending(f" AND row_key IN ({_marks(x)})", x, sys.maxsize) for x in parts)
-        return [row for rows in found for row in rows]
+        return [row for part in parts for row in self.oldest_among(part, sys.maxsize)]
+
+    def oldest_among(self, keys: Sequence[str], max_bytes: int) -> list[NewRow]:
+        """Return the oldest pending rows among at most `BATCH` keys; at least one if any."""
+        return self._pending(f" AND row_key IN ({_marks(keys)})", keys, max_bytes)
 
     def _pending(self, condition: str, parameters: Sequence[Any], max_bytes: int) -> list[NewRow]:
         found = self._execute(
@@ -189,20 +192,20 @@ class OutboxTable:
             rows.append(NewRow(key, kind, queue, name, body))
         return rows
 
-    def unsent(self) -> dict[int, UnsentState]:
-        """Return the states of the rows that have no job, by their ids."""
-        sql = "SELECT id, state FROM timeball_outbox WHERE state IN ('pending', 'refused')"
-        return dict(self._execute(sql))
+    def unsent(self) -> dict[str, UnsentState]:
+        """Return the states of the rows that have no job by their keys, oldest first."""
+        sql = "SELECT row_key, state FROM timeball_outbox WHERE state IN ('pending', 'refused')"
+        return dict(self._execute(f"{sql} ORDER BY id"))
 
-    def with_ids(self, ids: Sequence[int]) -> Iterator[tuple[int, NewRow]]:
+    def with_keys(self, keys: Sequence[str]) -> Iterator[NewRow]:
         """Yield those of the rows that still have their content."""
-        for start in range(0, len(ids), BATCH):
-            part = ids[start : start + BATCH]
-            for number, key, kind, queue, name, inline in self._execute(
-                f"SELECT id, {_CONTENT} FROM timeball_outbox WHERE id IN ({_marks(part)})", part
+        for start in range(0, len(keys), BATCH):
+            part = keys[start : start + BATCH]
+            for key, kind, queue, name, inline in self._execute(
+                f"SELECT {_CONTENT} FROM timeball_outbox WHERE row_key IN ({_marks(part)})", part
             ):
                 if body := self.body(key) if inline is None else bytes(inline):
-                    yield number, NewRow(key, kind, queue, name, body)
+                    yield NewRow(key, kind, queue, name, body)
 
     def body(self, key: str) -> bytes:
         """Return a row's job or workflow; nothing once it has been sent."""

@@ -24,6 +24,8 @@ from support.real_clusters import RealCluster
 JOBS = int(os.environ.get("FLOOD_JOBS", "3000"))
 TENANTS = int(os.environ.get("FLOOD_TENANTS", "30"))
 SLOTS = 4
+RELAY_S = 3
+"""The time that the relay has to find a row. Each slot starts a job of the flood in a second."""
 SECRET, KEPT = "Ada1815@example.com", "Bob1900@example.com"
 PROJECT = Path(__file__).with_name("project")
 SCRIPT = PROJECT / "crm_tasks.py"
@@ -70,11 +72,14 @@ class Site:
             worker.kill()
             await worker.wait()
 
-    def runs(self):
-        """Return the tenant, the job's id and the token of each run so far."""
-        path = self.directory / "runs"
+    def notes(self, name):
+        """Return the lines of a file of `crm_tasks`, each a tenant and numbers."""
+        path = self.directory / name
         lines = path.read_text().split("\n")[:-1] if path.exists() else []
-        return [(tenant, int(job), int(token)) for tenant, job, token in map(str.split, lines)]
+        return [(tenant, *map(int, numbers)) for tenant, *numbers in map(str.split, lines)]
+
+    def runs(self):
+        return self.notes("runs")
 
     def rows(self, condition):
         with psycopg.connect(self.database) as connection:
@@ -87,17 +92,16 @@ async def until(holds):
         await asyncio.sleep(0.2)
 
 
-def waits_for_flood(runs):
-    """For each job of another tenant, count the flood's leases between its creation and its own."""
-    of_flood = sorted(token for tenant, _, token in runs if tenant == "flood")
-    by_tenant = {}
+def waits_for_flood(runs, commits):
+    """For each job of a sign-up, count the flood's starts between its commit and its own."""
+    of_flood = sorted(at for tenant, _, at in runs if tenant == "flood")
+    since = dict(commits)
     waits = []
-    for tenant, job, token in sorted(runs, key=lambda run: run[2]):
-        if tenant != "flood":
+    for tenant, _, at in sorted(runs, key=lambda run: run[2]):
+        if tenant in since:
+            waits.append(bisect(of_flood, at) - bisect(of_flood, since[tenant]))
             # A tenant's second job waits for its first, which is no wait for the flood.
-            since = max(job, by_tenant.get(tenant, 0))
-            waits.append(bisect(of_flood, token) - bisect(of_flood, since))
-            by_tenant[tenant] = token
+            since[tenant] = at
     return waits
 
 
@@ -112,10 +116,13 @@ async def test_flood_delays_nobody_and_leaves_no_trace(database, tmp_path):
         await site.run(APP, SCRIPT, "sign_up", TENANTS - 2)
         expected = 3 * (TENANTS - 1)
         await until(lambda: sum(run[0] != "flood" for run in site.runs()) >= expected)
+        left_in_outbox = site.rows("state = 'pending'")
         await client.pause_tenant("flood")
-        waits = waits_for_flood(site.runs())
+        waits = waits_for_flood(site.runs(), site.notes("commits"))
         print("jobs of the flood that others waited for:", sorted(Counter(waits).items()))
-        assert max(waits) <= 1 + SLOTS
+        print("rows of the flood that were still in the outbox:", left_in_outbox)
+        assert max(waits) <= 1 + SLOTS * (1 + RELAY_S)
+        await until(lambda: not site.rows("state = 'pending'"))
         others = [x for x in site.runs() if x[0] != "flood"]
         kept = await client.erase_jobs(tenant="kept", dry_run=True)
 

@@ -1,9 +1,12 @@
 """Imports that fan out. As a script, it does what the site would: see `COMMANDS`.
 
-Each run appends its tenant, its job's id and its token to `runs`. Both numbers follow the log.
+Each run appends its tenant, its job's id and the time to `runs`. Each sign-up appends its tenant
+and the time of its commit to `commits`.
 """
 
+import asyncio
 import sys
+import time
 from datetime import timedelta
 from pathlib import Path
 
@@ -13,24 +16,31 @@ from django.db import transaction
 from timeball import App, Every, current_execution
 
 app = App("crm", tenant="org_id")
+FLOOD_JOB_S = 1
 
 
-def note_run() -> None:
+def note(name: str, *words: object) -> None:
+    with Path(name).open("a") as file:
+        file.write(" ".join(map(str, (*words, time.time_ns()))) + "\n")
+
+
+async def note_run() -> None:
     run = current_execution()
-    with Path("runs").open("a") as file:
-        file.write(f"{run.tenant} {run.job_id} {run.token}\n")
+    note("runs", run.tenant, run.job_id)
+    if run.tenant == "flood":
+        await asyncio.sleep(FLOOD_JOB_S)
 
 
 @app.task
 async def import_lead(org_id: str, address: str, import_id: str = "") -> None:
-    note_run()
+    await note_run()
     for _ in range(2):
         current_execution().follow_up(score.step(address))
 
 
 @app.task
 async def score(address: str) -> str:
-    note_run()
+    await note_run()
     return address
 
 
@@ -44,6 +54,7 @@ def sign_up(count):
     for number in range(int(count)):
         with transaction.atomic():
             import_lead.enqueue(f"org-{number}", f"lead-{number}@example.com")
+        note("commits", f"org-{number}")
 
 
 def close_account(org_id):

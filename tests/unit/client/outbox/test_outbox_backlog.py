@@ -1,17 +1,25 @@
-"""A cancel or an erase says how many rows of an outbox it could not reach."""
+"""The rows that wait in an outbox: tenants take turns, and a cancel or an erase counts them."""
+
+import random
+from datetime import timedelta
+from itertools import combinations
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
-from timeball.client import Workflow
+from timeball.client import Every, Workflow
 from timeball.client.cli import main
-from timeball.client.outbox import backlog, table
+from timeball.client.messages import JobPut, OfTask, ScheduleChange
+from timeball.client.outbox import backlog, sender, table
 from timeball.client.outbox.backlog import Backlog
+from timeball.client.outbox.validation import schedule_row
 
 
 @pytest.fixture(autouse=True)
 def _small_rounds(monkeypatch):
     monkeypatch.setattr(table, "BATCH", 4)
+    monkeypatch.setattr(sender, "BATCH", 4)
 
 
 def commit(shop, count, **options):
@@ -22,9 +30,15 @@ def commit(shop, count, **options):
 
 def report(shop, relay="first", outbox="shop.db"):
     """Do what a relay does every second, which sends one round."""
-    sender = shop.sender()
-    sender.refresh()
-    Backlog(shop.table, outbox, relay).report(sender)
+    sending = shop.sender()
+    sending.refresh()
+    Backlog(shop.table, outbox, relay).report(sending)
+    return sending
+
+
+def drain(sending):
+    while sending.send():
+        pass
 
 
 def cancel(shop, **filters):
@@ -87,9 +101,9 @@ def test_rows_in_flight_are_no_backlog(shop):
     assert cancel(shop, queue="mail") == (3, 0)
 
 
-def test_rows_that_are_not_yet_read_or_listed_count_for_every_tenant(shop, monkeypatch):
-    monkeypatch.setattr(backlog, "_MAX_READ", 6)
-    monkeypatch.setattr(backlog, "MAX_BATCH", 4)
+@pytest.mark.parametrize("limit", [("_READ_S", 0), ("MAX_BATCH", 4)], ids=["read", "listed"])
+def test_rows_that_are_not_yet_read_or_listed_count_for_every_tenant(shop, monkeypatch, limit):
+    monkeypatch.setattr(backlog, *limit)
     for number in range(14):
         commit(shop, 1, tenant=number)
     report(shop)
@@ -127,3 +141,63 @@ def test_erase_names_a_tenants_rows_until_they_are_discarded(shop, tmp_path):
     report(shop)
     assert shop.client.erase_jobs(tenant="Ada1815").warnings == []
     assert [job.tenant for job in shop.client.jobs()] == ["Bob1900"] * 3
+
+
+def test_other_tenants_pass_a_flood(shop):
+    commit(shop, 40, tenant="flood")
+    shop.commit(100, tenant="small")
+    shop.commit(101)
+    shop.commit(102, tenant="small")
+    drain(report(shop))
+    assert shop.numbers() == [0, 1, 2, 3, 4, 100, 101, 5, 102, *range(6, 40)]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_rows_that_share_a_tenant_or_a_key_keep_their_order(shop, monkeypatch, seed):
+    """Two relays work at once, of which one goes by age, and reports read only a few rows."""
+    chance = random.Random(seed)
+    relays = [shop.sender(), shop.sender()]
+    waiting = Backlog(shop.table, "shop.db", "first")
+    rows = []
+    for _ in range(6):
+        for _ in range(12):
+            options = {"tenant": chance.choice(["flood"] * 5 + ["a", "b", None])}
+            if name := chance.choice([None] * 6 + ["concurrency_key", "partition_key"]):
+                options[name] = "shared"
+            shop.commit(len(rows), **options)
+            rows.append(options.items())
+        monkeypatch.setattr(backlog, "_READ_S", chance.choice([0, 60, 60]))
+        waiting.report(relays[0])
+        chance.choice(relays).send()
+    drain(relays[0])
+    created = shop.numbers()
+    assert created != sorted(created) == list(range(len(rows)))
+    assert [(a, b) for a, b in combinations(created, 2) if a > b and rows[a] & rows[b]] == []
+
+
+def test_no_row_passes_one_with_its_idempotency_key(shop):
+    commit(shop, 12, tenant="flood")
+    shop.commit(100, tenant="flood", idempotency_key="shared")
+    shop.commit(101, tenant="small", idempotency_key="shared")
+    drain(report(shop))
+    assert shop.numbers() == [*range(12), 100]
+
+
+def test_delete_of_a_schedule_does_not_pass_its_put(shop):
+    commit(shop, 12, tenant="flood")
+    change = ScheduleChange("mail.sync", "mail", [""], of_task=OfTask("send", "mail", "sync"))
+    put = JobPut(queue="mail", schedule=Every(timedelta(days=1)), tenant="flood")
+    rows = [schedule_row(replace(change, job=put)), schedule_row(change)]
+    with shop.connection:
+        shop.connection.execute(*next(table.inserts("sqlite", rows)))
+    assert list(report(shop).order)[-2:] == [row.key for row in rows]
+
+
+def test_row_that_finds_no_room_is_not_passed_in_its_line_and_holds_up_no_other_queue(shop):
+    shop.client.update_queue("mail", max_pending=5)
+    commit(shop, 12, tenant="flood")
+    shop.commit(100, tenant="small", queue="bills")
+    shop.commit(101, tenant="small", queue="bills")
+    shop.commit(102, tenant="small", queue="bills")
+    drain(report(shop))
+    assert shop.numbers() == [0, 1, 2, 3, 4, 100, 101, 102]
