@@ -454,7 +454,7 @@ async def test_idempotency_key_ignores_what_is_inherited_but_not_a_stated_tenant
         assert (await refresh.aenqueue()).status == "duplicate"
         assert (await export.aenqueue()).status == "duplicate"
         await cluster.client().create(tenant=1, idempotency_key="k")
-        with pytest.raises(KeyReused):
+        with pytest.raises(KeyReused, match="tenant=None"):
             await cluster.client().create(tenant=2, idempotency_key="k")
 
 
