@@ -69,13 +69,14 @@ class _AgeLimits:
             yield ended.finished_ms + keep_ms, ended
 
     def dead(self) -> Iterator[tuple[int, Execution]]:
-        """A dead letter that can be replayed has no default limit."""
+        """A dead letter has no default limit."""
         if not self._failures:
             return
         for letter in self._store.dead:
             keep_ms = self._limit_of(letter, self._of_failures)
-            # The letter of a cancelled job cannot be replayed.
-            if letter.job.state is JobState.CANCELLED:
+            # Earlier levels took the letter of a cancelled job for finished work.
+            is_cancelled = letter.job.state is JobState.CANCELLED
+            if is_cancelled and self._store.level < feature_levels.KEPT_DEAD_LETTERS:
                 keep_ms = min(keep_ms, self._default_ms)
             if keep_ms < MAX_TIME_MS and not retention.will_resume(self._store, letter):
                 yield letter.finished_ms + keep_ms, letter

@@ -239,17 +239,13 @@ class History:
             return False
         if self._crowded_index >= record.index:
             return True
-        is_old = record.finished_ms + limits.keep_finished_ms <= self._latest_ms()
         if record.view.state == "dead":
-            job = self._jobs.get(int(record.view.job_id))
-            if is_old and job is not None and job.state is JobState.CANCELLED:
-                return True  # it cannot be replayed, so a compaction treats it as finished work
             since = len(self.deaths) - bisect_left(self.deaths, (record.index, ""))
             return since > limits.keep_dead or limits.keep_dead_bytes < DEFAULTS.keep_dead_bytes
         return (
             len(self._ends) - bisect_left(self._ends, record.index) > limits.keep_finished
             or limits.keep_finished_bytes < DEFAULTS.keep_finished_bytes
-            or is_old
+            or record.finished_ms + limits.keep_finished_ms <= self._latest_ms()
         )
 
     def _has_expired(self, record: Record) -> bool:

@@ -7,6 +7,7 @@ import pytest
 from timeball.cluster.state.model import dead_reasons
 from timeball.cluster.state.model.records import ExecutionState, JobState, Outcome, OutcomeKind
 from timeball.cluster.state.schema.definitions import Every, RetryPolicy, Timetable
+from timeball.cluster.state.schema.operations import ExpireHistory
 from timeball.cluster.state.schema.results import ItemResult
 
 
@@ -58,6 +59,16 @@ def test_dead_letter_of_a_cancelled_job_can_be_purged_but_not_replayed(log):
     assert log.replay(hold) is ItemResult.JOB_CANCELLED
     assert log.purge(hold) is ItemResult.ACCEPTED
     assert log.execution(hold) is None
+
+
+def test_dead_letter_of_a_cancelled_job_outlasts_a_compaction(log):
+    log.settings(keep_finished_ms=1_000)
+    hold, _ = log.claimed(retry=RetryPolicy(1), timetable=Timetable((Every(1_000, 0),)))
+    log.fail(hold, log.execution(hold).token)
+    log.cancel(hold)
+    log.pass_ms(60_000)
+    log.apply(ExpireHistory(log.now_ms, failures=True))
+    assert log.execution(hold) in log.machine.dead
 
 
 def test_purge_deletes_the_execution_and_its_job_and_a_repeat_finds_nothing(log):
