@@ -36,6 +36,7 @@ from timeball.client.durable.record.repeats import Repeats
 from timeball.client.durable.record.writers import RunWriter
 from timeball.client.errors import Conflict, InvalidRequest, LeaseLost, TooLarge
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
+from timeball.client.handlers.outcomes import RetriedAnyway
 from timeball.client.messages import (
     CheckpointKind,
     CheckpointResult,
@@ -66,6 +67,10 @@ _FUNCTION: ContextVar[tuple[StreamWriter | None, _Function | None]] = ContextVar
 _TRIES = count()
 MAY_DROP: ContextVar[bool] = ContextVar("timeball_may_drop", default=False)
 """Set around a write that only previews a stored value, so that full streams need not fail it."""
+
+
+class StreamOutOfMemory(RetriedAnyway):
+    """The cluster has dropped items for lack of memory, which may have passed by the retry."""
 
 
 class StreamWriter:
@@ -409,7 +414,7 @@ class StreamWriter:
         error = self._error_of(sent, may_drop)
         if isinstance(error, LeaseLost):
             self._context.lose(error)
-        elif isinstance(error, CheckpointError):
+        elif isinstance(error, CheckpointError | StreamOutOfMemory):
             self._decision.record(error)
         with self._lock:
             if error is None:
@@ -428,6 +433,8 @@ class StreamWriter:
         if may_drop and result.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
             return None
         why = result.problem.detail if result.problem else result.verdict
+        if result.verdict == "refused" and result.problem and result.problem.retry_after_ms:
+            return StreamOutOfMemory(why)
         if result.verdict == "refused":
             return CheckpointError(f"the cluster has refused a stream's items: {why}")
         return LeaseLost(f"{self._context.execution_id}: writing to a stream: {why}")

@@ -116,14 +116,20 @@ def _added_bytes(streams: Streams, items: Sequence[Items]) -> int:
 
 
 def _fits(store: Store, execution: Execution, streams: Streams, items: Sequence[Items]) -> bool:
+    return not streams.is_full and within_limits(store.level, execution, streams, items)
+
+
+def within_limits(
+    level: int, execution: Execution, streams: Streams, items: Sequence[Items]
+) -> bool:
+    """Return whether an execution may have these items too, if the cluster has the memory."""
     size = _added_bytes(streams, items)
     stored = sum(x.length for x in streams.by_name.values())
     return (
-        not streams.is_full
-        and len({one.stream for one in items}.union(streams.by_name)) <= MAX_STREAMS
+        len({one.stream for one in items}.union(streams.by_name)) <= MAX_STREAMS
         and stored + sum(one.count for one in items) <= MAX_ITEMS
         and streams.size + size <= MAX_BYTES
-        and (execution.table or ExecutionTable()).fits(store.level, size)
+        and (execution.table or ExecutionTable()).fits(level, size)
     )
 
 

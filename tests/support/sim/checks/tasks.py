@@ -212,8 +212,8 @@ class TasksChecker:
         steps = _program_of(execution)
         expected = expected_result(steps)
         error = execution.latest.error
-        if error is not None and "the execution's streams are full" in error.message:
-            # The programs stay far below the limits of streams, so the cluster had no memory left.
+        is_exhausted = execution.attempts_used >= execution.job.retry.max_attempts
+        if error is not None and error.error_type == "StreamOutOfMemory" and is_exhausted:
             # A job that has lost items must not succeed.
             self.counts["streams without memory"] += 1
             return

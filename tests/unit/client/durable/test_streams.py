@@ -524,9 +524,27 @@ async def test_without_memory_in_the_cluster_the_job_fails_and_no_function_runs_
         assert await anext(reader) == LARGE
         with pytest.raises(TooLarge, match="no memory"):
             _ = [item async for item in reader]
-        with pytest.raises(TaskFailed, match="the cluster's memory"):
+        with pytest.raises(TaskFailed, match="no memory left"):
             await job.result()
         assert len(runs) == 1
+
+
+async def test_a_job_whose_stream_found_no_memory_is_retried_even_if_it_catches_that(monkeypatch):
+    monkeypatch.setattr(overdraft, "OVERDRAFT_BYTES", 200_000)
+
+    @task(retry=Retry(max_attempts=2), retry_on=KeyError)
+    async def writer() -> int:
+        if (attempt := current_execution().attempt) == 2:
+            await cluster._node.group.commit.propose(SetBudget(Budget(100_000_000)))
+        with contextlib.suppress(Exception):
+            await emit(*[LARGE] * 8)
+        return attempt
+
+    async with VirtualCluster(tasks=[writer]) as cluster:
+        await cluster._node.group.commit.propose(SetBudget(Budget(4_000_000)))
+        job = await writer.submit(cluster.client())
+        assert await job.result() == 2
+        assert [item async for item in job.stream("out")] == [LARGE] * 8
 
 
 async def test_many_small_streams_leave_room_for_other_queues(monkeypatch):
