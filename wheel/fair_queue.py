@@ -153,11 +153,9 @@ class FairQueue(Generic[T]):
         """The keys of `_needs`. Callers only read and reset its `lookups`."""
 
     def __len__(self) -> int:
-        """Return the number of items."""
         return len(self._entries)
 
     def __bool__(self) -> bool:
-        """Whether any item waits."""
         return len(self._entries) > 0
 
     # Adding and removing.

@@ -41,7 +41,6 @@ class ShelfView:
         self.shelves: Final[dict[Shelf, None]] = {}
         self.turns: Final = MergedOrder()
         self.size = 0
-        """The number of items."""
 
 
 _Views: TypeAlias = tuple[ShelfView, ...]
@@ -132,7 +131,6 @@ class Rotation:
         self._bundle_shelves: dict[_Views, Shelf] = {}
 
     def count_keys(self) -> int:
-        """Count the keys that have items."""
         return len(self._sole) + len(self._spread)
 
     def clear(self) -> None:

@@ -35,7 +35,6 @@ class TagSets:
         self._count(tags, 1)
 
     def remove(self, tags: SortedTags) -> None:
-        """Undo `add`."""
         self._sets.remove(tags)
         self._count(tags, -1)
 

@@ -92,7 +92,6 @@ class TimeBuckets(Generic[T]):
         return self._width_ms
 
     def __len__(self) -> int:
-        """Return the number of items in all buckets."""
         return self._count
 
     def start_of(self, due_ms: int) -> int:

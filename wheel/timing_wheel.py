@@ -137,7 +137,6 @@ class TimingWheel(Generic[T]):
         return self._count
 
     def __contains__(self, timer: Timer) -> bool:
-        """Whether the timer is still to fire."""
         return timer in self._groups.get(timer.due_ms, ())
 
     def at(self, due_ms: int) -> Iterable[T]:

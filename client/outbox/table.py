@@ -165,11 +165,9 @@ class OutboxTable:
         return self._pending(others, list(skipped), max_bytes)
 
     def pending_changes(self, name: str) -> list[NewRow]:
-        """Return the oldest pending changes of a schedule."""
         return self._pending(" AND kind = 'schedule' AND name = ?", [name], 10 * _INLINE_BYTES)
 
     def pending_among(self, keys: Sequence[str]) -> list[NewRow]:
-        """Return the pending rows that have these keys."""
         parts = (keys[start : start + BATCH] for start in range(0, len(keys), BATCH))
         return [row for part in parts for row in self.oldest_among(part, sys.maxsize)]
 
@@ -287,7 +285,6 @@ class OutboxTable:
         return len(old) > BATCH // 2
 
     def find(self, key: str) -> StoredRow | None:
-        """Return a row, if it exists."""
         return next(iter(self._select("row_key = ?", [key])), None)
 
     def rows(self, state: State, limit: int) -> list[StoredRow]:
@@ -307,7 +304,6 @@ class OutboxTable:
         ]
 
     def count(self, state: State) -> int:
-        """Return the number of rows in a state."""
         sql = "SELECT count(*) FROM timeball_outbox WHERE state = ?"
         return int(self._execute(sql, [state])[0][0])
 

@@ -153,7 +153,6 @@ class WorkerRegistry:
         return max(times) if times else None
 
     def remove(self, presence: Presence) -> None:
-        """Drop an entry."""
         self._weigh_tasks(presence, -1)
         self._leave(presence)
         del self._by_age[presence]
@@ -189,7 +188,6 @@ class WorkerRegistry:
         return list(self._by_worker)
 
     def of_worker(self, worker: str) -> list[Presence]:
-        """Return a worker's current entries."""
         queues = self._by_worker.get(worker)
         now_ms = self.monotonic_ms()
         return [] if queues is None else [one for one in queues.values() if one.until_ms > now_ms]
@@ -265,7 +263,6 @@ class WorkerRegistry:
         return [] if workers is None else [one for one in workers.values() if one.until_ms > now_ms]
 
     def queues_by_version(self) -> dict[str, set[str]]:
-        """Return the queues in which each version has a current worker."""
         found: dict[str, set[str]] = {}
         for queue in list(self._groups):
             for profile in self.profiles(queue):

@@ -79,7 +79,6 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     """How long a read waits for its index to be confirmed and applied."""
 
     max_waiting_reads: int = 4_096
-    """The maximum number of waiting reads on one node."""
 
     transfer_timeout_s: float = 1.0
     """How long a stopping leader tries to hand leadership over."""

@@ -59,7 +59,6 @@ class Members(msgspec.Struct, frozen=True, array_like=True, dict=True):
         return any(node.name == name for node in self.nodes)
 
     def get(self, name: str) -> ClusterMember | None:
-        """Return the member with this name, if any."""
         return next((node for node in self.nodes if node.name == name), None)
 
     def removal(self, name: str) -> Removal | None:
@@ -97,7 +96,6 @@ class Members(msgspec.Struct, frozen=True, array_like=True, dict=True):
 
     @classmethod
     def decode(cls, data: bytes) -> Members:
-        """Reverse `encode`."""
         return msgspec.msgpack.decode(data[len(MEMBERS_PREFIX) :], type=cls)
 
 

@@ -21,12 +21,10 @@ class Proposal:
     ) -> None:
         self.op = op
         self.slots = slots
-        """The slots that it takes in an entry."""
         self.size = size
         self.waiter = waiter
         self.deadline = deadline
         self.is_new_work = is_new_work
-        """Whether it is new work."""
         self.is_rider = False
         """It only follows from another operation of its entry, and so is no sign of load."""
 

@@ -84,7 +84,6 @@ class PendingIndex(StateObserver):
 
     @property
     def size(self) -> int:
-        """The bytes that it takes."""
         return self._entry_bytes + 8 * len(self._jobs) + _CHANGED_BYTES * len(self._changed)
 
     def _is_full(self) -> bool:

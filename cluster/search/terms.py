@@ -141,7 +141,6 @@ class Matcher:
         return found
 
     def matches(self, content: Content) -> bool:
-        """Return whether an execution matches."""
         return self._matches(content, in_doubt=self._reveals)
 
     def decide(self, content: Content) -> bool | None:

@@ -590,11 +590,9 @@ class StateMachine(StateReader):
 
     @property
     def paused_tenants(self) -> dict[str, int]:
-        """See `Store.paused_tenants`."""
         return self._store.paused_tenants
 
     def is_held_by_tenant(self, execution: Execution) -> bool:
-        """See `Store.is_held_by_tenant`."""
         return self._store.is_held_by_tenant(execution)
 
     def digest(self) -> str:

@@ -93,7 +93,6 @@ class DeadFilter:
     visible: QueuePredicate | None = None
 
     def admits(self, execution: Execution) -> bool:
-        """Return whether a dead execution matches."""
         job = execution.job
         return (
             # After a move, it has died in one queue, and is counted and replayed in another.
@@ -138,14 +137,11 @@ class StateReader:
         self.counters = store.counters
         """Totals since the start of the log."""
         self.queues: Mapping[str, QueueCounts] = store.queues
-        """Each queue's counts, by name."""
         self.configured: Mapping[str, ConfiguredQueue] = store.configured
         """The queues whose settings are not the default, by name; with or without jobs."""
         self.identities = store.identities
         self.audit = store.audit
-        """The audit log."""
         self.limits = store.limits
-        """The named limits, and what is used of them."""
         self.queue_names = store.queue_names
         """The keys of `queues`, sorted."""
         self.configured_names = store.configured_names
@@ -177,11 +173,9 @@ class StateReader:
         self.durable = store.durable
         """What is derived from the tables of executions. A table itself is `Execution.table`."""
         self.memory = store.memory
-        """The size of the state, and its budget."""
         self.recurring = store.recurring
         """The recurring jobs that have not ended, by name."""
         self.keys = store.keys
-        """Every idempotency key."""
         self.declarations = store.declarations
         """What is known about the jobs and queues that are declared in code."""
         self.erasures = store.erasures
@@ -191,7 +185,6 @@ class StateReader:
         self.bulk_actions = store.bulk_actions
         """The running bulk actions, and the latest that have ended."""
         self.notification_rules = store.notification_rules
-        """The notification rules, by name."""
         self.ended_schedules = store.ended_schedules
 
     @property
@@ -225,7 +218,6 @@ class StateReader:
         return self._store.cluster_paused_ms
 
     def holds_cleanup(self, execution: Execution) -> bool:
-        """See `Store.holds_cleanup`."""
         return self._store.holds_cleanup(execution)
 
     def is_paused(self, queue: str) -> bool:
@@ -266,11 +258,9 @@ class StateReader:
 
     @property
     def paused_timetables(self) -> int:
-        """How many timetables are paused."""
         return sum(map(len, self._store.paused.values()))
 
     def paused_count(self, queue: str) -> int:
-        """Return how many recurring jobs of a queue are paused."""
         return len(self._store.paused.get(queue, ()))
 
     def paused_by_hand(self, queue: str) -> dict[Job, None]:

@@ -142,7 +142,6 @@ class Store:
     def __init__(self) -> None:
         self.settings = ClusterSettings()
         self.level = FIRST_LEVEL
-        """The feature level of the cluster."""
         self.applied_index = 0
         self.log_time_ms = 0
         self.counters = Counters()
@@ -465,7 +464,6 @@ class Store:
             self.recharge(execution)
 
     def number_job(self) -> int:
-        """Allocate a job id."""
         self._next_job += 1
         return self._next_job - 1
 
@@ -501,7 +499,6 @@ class Store:
         return first
 
     def share_policy(self, policy: RetryPolicy) -> RetryPolicy:
-        """Intern a retry policy and return the shared instance."""
         # These tables only save memory, so they may be dropped, and may differ between nodes.
         if len(self.policies) >= _POLICIES_SHARED:
             self.policies.clear()

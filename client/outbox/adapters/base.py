@@ -109,7 +109,6 @@ class Borrowed:
     """The proxy through which the connection was found. It may lead to another one next time."""
 
     async def describe(self) -> tuple[str, Database]:
-        """Return the dialect and the database."""
         raise NotImplementedError
 
     async def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Any]:

@@ -60,7 +60,6 @@ class Crowding:
         """The time of the full iterations, less that of the others."""
 
     def count_leases(self, leases: int) -> None:
-        """Record granted leases."""
         self._advance()
         self._leases += leases
 

@@ -118,7 +118,6 @@ class Gate:
         self.reserved.setdefault(lane.precedence, OrderedDict())[lane] = lane.turn_at(self)
 
     def forget_reserved(self, lane: Lane) -> None:
-        """Remove a lane from `reserved`, if it is there."""
         if self.reserved and lane in self.reserved.get(lane.precedence, ()):
             del self.reserved[lane.precedence][lane]
             if not self.reserved[lane.precedence]:
@@ -345,7 +344,6 @@ class QueueLanes:
         self.total += 1
 
     def remove(self, due_ms: int) -> None:
-        """Undo `add`."""
         self.total -= 1
         self._counts[due_ms] -= 1
         if self._counts[due_ms]:
@@ -357,7 +355,6 @@ class QueueLanes:
             heappop(self._due_times)
 
     def oldest_due_ms(self) -> int:
-        """Return the earliest due time."""
         return self._due_times[0]
 
 

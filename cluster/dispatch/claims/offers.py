@@ -51,7 +51,6 @@ class OfferIndex:
                 line.move_to_end(waiter, last=False)
 
     def leave(self, waiter: Waiter) -> None:
-        """Remove a claim."""
         del self.line[waiter]
         self._unchecked.pop(waiter, None)
         for tag in waiter.request.offered:

@@ -93,7 +93,6 @@ class QueueLimiter:
 
     @property
     def limits_keys(self) -> bool:
-        """Whether the queue has a per-key concurrency limit."""
         configured = self._state.configured.get(self.queue)
         return configured is not None and configured.settings.max_concurrency_per_key > 0
 
@@ -207,7 +206,6 @@ class QueueLimits:
         return self._limiters.get(queue)
 
     def has_settings(self, queue: str) -> bool:
-        """Return whether a queue has settings of its own."""
         return queue in self._state.configured
 
     def push(self, executions: Sequence[Execution]) -> None:

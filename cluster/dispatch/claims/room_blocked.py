@@ -209,7 +209,6 @@ class RoomBlocked:
         return False
 
     def depth(self, queue: str) -> int:
-        """Return how many executions of a queue wait for room."""
         return len(self.short_queues[queue].blocked) if queue in self.short_queues else 0
 
     def oldest_due_ms(self, queue: str) -> int | None:

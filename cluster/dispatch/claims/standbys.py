@@ -62,7 +62,6 @@ class Standbys:
         self.offered[gate, lane.queue, lane.needs] = lane
 
     def remove(self, lane: Lane, gate: Gate) -> None:
-        """Undo `add`."""
         lane.standby_at = None
         if self.offered.get((gate, lane.queue, lane.needs)) is lane:
             del self.offered[gate, lane.queue, lane.needs]

@@ -101,7 +101,6 @@ class WakeLines:
         return line.source if line.lanes.size else None
 
     def clear(self) -> None:
-        """Drop all lanes."""
         self.by_source.clear()
         self._waiting.clear()
         self._awake.clear()

@@ -32,7 +32,6 @@ class JobLine:
             self.by_queue.setdefault(job.queue, OrderedDict())[job] = None
 
     def discard(self, job: Job) -> None:
-        """Remove a job, if it is in the line."""
         if job in self.priorities:
             del self._lines[self.priorities.pop(job)][job]
             queue = self._queues.pop(job)

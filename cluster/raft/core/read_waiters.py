@@ -75,7 +75,6 @@ class ReadWaiters:
 
     @property
     def waiting(self) -> int:
-        """The number of waiting reads."""
         return len(self._reads)
 
     def wait(self, index: int, strong: bool) -> Waiter:

@@ -52,17 +52,14 @@ class DiskSpace:
         return True
 
     def found(self, free_bytes: int) -> None:
-        """Record a measurement of free space."""
         self.free_bytes = free_bytes
         self._judge()
 
     def write_failed(self) -> None:
-        """Record that a write failed for lack of space."""
         self.refused = True
         self._judge()
 
     def write_succeeded(self) -> None:
-        """Record that a write succeeded."""
         # While `refused` is set, the disk monitor tries a write at each check, and then calls this.
         self.refused = False
         self._judge()

@@ -118,7 +118,6 @@ class PeerConnection(asyncio.Protocol):
 
     @property
     def dials(self) -> bool:
-        """Whether this node dialled."""
         return self._dialled is not None
 
     @property

@@ -80,7 +80,6 @@ class TlsStream:
         raise PeerRejected("it ended the TLS session")
 
     def send(self, data: bytes) -> None:
-        """Encrypt and write `data`."""
         self._ssl.write(data)
         self._write(self._outgoing.read())
 

@@ -34,7 +34,6 @@ class AppVersions:
         """Their bytes in the memory budget."""
 
     def of_app(self, app: str) -> list[Variant]:
-        """Return the variants of all of an app's subjects."""
         return [one for variants in self._variants.get(app, {}).values() for one in variants]
 
     def of_version(self, version: str) -> list[Variant]:

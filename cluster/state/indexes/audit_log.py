@@ -169,7 +169,6 @@ class AuditLog:
 
 
 def _counting(summary: DroppedEntries | None, entry: AuditEntry) -> DroppedEntries:
-    """Return the summary with one more entry."""
     old = summary or DroppedEntries(entry.action, 0, entry.time_ms, 0, (), (), 0, False)
     return DroppedEntries(
         entry.action,

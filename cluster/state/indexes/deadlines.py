@@ -43,6 +43,5 @@ class Deadlines:
             self.by_time.add(at_ms, execution)
 
     def discard(self, execution: Execution) -> None:
-        """Remove an execution, if it is there."""
         if at_ms := self.times.pop(execution, 0):
             self.by_time.discard(at_ms, execution)

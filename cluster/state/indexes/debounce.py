@@ -36,7 +36,6 @@ class DebounceLines:
         self.count = 0
 
     def add(self, execution: Execution) -> None:
-        """Add the execution of a debounced job to its line."""
         name = line_name(execution.job.queue, execution.job.options)
         line = self._shard(name).setdefault(name, _Line())
         insort(line.executions, execution, key=_place)

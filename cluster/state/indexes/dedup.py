@@ -156,7 +156,6 @@ class DedupCache(Generic[R]):
         self.total = 0
         """The sum of the weights held."""
         self.size = 0
-        """The sum of their sizes."""
 
     def __iter__(self) -> Iterator[R]:
         """Iterate over the current records, oldest first."""

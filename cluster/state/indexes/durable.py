@@ -45,7 +45,6 @@ class DurableIndex:
     def __init__(self, memory: MemoryAccount) -> None:
         self._memory = memory
         self.suspended = 0
-        """How many executions are suspended."""
         self.abandoned: list[int] = []
         """A heap of the job ids of children to cancel. Some may have ended by themselves."""
         self.holders: dict[Execution, None] = {}
@@ -86,7 +85,6 @@ class DurableIndex:
             self.paused.setdefault(execution.job.queue, {})[execution] = None
 
     def discard_paused(self, execution: Execution) -> None:
-        """Undo `add_paused`."""
         if (listed := self.paused.get(execution.job.queue)) is not None:
             listed.pop(execution, None)
             if not listed:
@@ -98,7 +96,6 @@ class DurableIndex:
             self.parked.setdefault(execution.job.queue, {})[execution] = None
 
     def discard_parked(self, execution: Execution) -> None:
-        """Undo `add_parked`."""
         if (listed := self.parked.get(execution.job.queue)) is not None:
             listed.pop(execution, None)
             if not listed:
@@ -145,7 +142,6 @@ class DurableIndex:
             self.awaiting.setdefault(job, {}).setdefault(message_id, {})[execution] = None
 
     def remove_awaiting(self, execution: Execution) -> None:
-        """Undo `add_awaiting`."""
         if self.receiving and _waits_for_message(execution):
             self._discard_receiver(execution)
         if not self.awaiting:
@@ -173,7 +169,6 @@ class DurableIndex:
         self.askers.setdefault((key.job, key.message_id), set()).add((asker, key))
 
     def discard_asker(self, asker: Execution, key: AwaitedReply) -> None:
-        """Undo `add_asker`."""
         askers = self.askers[key.job, key.message_id]
         askers.remove((asker, key))
         if not askers:
@@ -195,7 +190,6 @@ class DurableIndex:
         self._awaited.setdefault(waiter, set()).add(job_id)
 
     def discard_waiter(self, waiter: Execution, job_id: int) -> None:
-        """Undo `add_waiter`."""
         self.waiters[job_id].remove(waiter)
         if not self.waiters[job_id]:
             del self.waiters[job_id]

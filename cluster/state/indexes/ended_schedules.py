@@ -84,7 +84,6 @@ class EndedSchedules:
                 self.forget_job(job_id)
 
     def forget(self, name: str) -> None:
-        """Drop the copy with this name, if there is one."""
         if (copy := self.by_name.pop(name, None)) is not None:
             del self.by_id[copy.id]
             self._count(copy, -1)
@@ -98,7 +97,6 @@ class EndedSchedules:
                 del self.homes[copy.options.app]
 
     def forget_job(self, job_id: int) -> None:
-        """Drop the copy of this job, if there is one."""
         if (copy := self.by_id.get(job_id)) is not None and copy.recurrence is not None:
             self.forget(copy.recurrence.name)
 

@@ -41,7 +41,6 @@ class Fifo(Generic[T]):
         return _read(blocks, self._taken, len(self._last))
 
     def append(self, item: T) -> None:
-        """Add at the right."""
         last = self._last
         if len(last) == _BLOCK:
             last = self._last = []

@@ -76,7 +76,6 @@ class IdempotencyKey:
         return ""
 
     def tenant_digest(self) -> int:
-        """Return `digest_of_tenant` of its job."""
         return 0
 
     def end_window(self) -> None:
@@ -102,11 +101,9 @@ class OwnedKey(IdempotencyKey):
         self._tenant_digest = tenant_digest
 
     def app(self) -> str:
-        """Return the app of its job."""
         return self._app
 
     def tenant_digest(self) -> int:
-        """Return `digest_of_tenant` of its job."""
         return self._tenant_digest
 
 
@@ -133,7 +130,6 @@ class MergedKey(OwnedKey):
         self._merged_into = merged_into
 
     def covering_job(self) -> int:
-        """Return the job that the submit was merged into."""
         return self._merged_into
 
 
@@ -181,7 +177,6 @@ class IdempotencyKeys:
         return chain.from_iterable([iter(order) for order in self._orders.values()])
 
     def find(self, name: KeyName, now_ms: int) -> IdempotencyKey | None:
-        """Return the key that holds this name, or None."""
         record = self._shards[hash(name) % _SHARDS].get(name)
         if record is not None and record.holds(now_ms):
             return record

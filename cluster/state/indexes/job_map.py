@@ -92,7 +92,6 @@ class JobMap:
         return self._count
 
     def get(self, job_id: int) -> Job | None:
-        """Return the job with this id, or None."""
         entry = job_id >> _ENTRY_BITS
         if entry == self._entry:
             return self._cached_row.get(job_id)

@@ -73,7 +73,6 @@ class KeyCosts:
         self.kinds[execution] = kind
 
     def discard(self, execution: Execution) -> None:
-        """Undo `add`."""
         kind = self.kinds.pop(execution, None)
         if kind is None:
             return

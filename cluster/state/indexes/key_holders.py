@@ -48,7 +48,6 @@ class KeyHolders:
 
     @property
     def has_holders(self) -> bool:
-        """Whether any key is held."""
         return bool(self._by_key)
 
     def add(self, execution: Execution) -> None:
@@ -81,7 +80,6 @@ class KeyHolders:
             self._borrowers.setdefault(name, {})[execution] = table.key_lender
 
     def discard_lease(self, execution: Execution) -> None:
-        """Undo `add_lease`."""
         name = (execution.job.queue, execution.job.options.concurrency_key)
         borrowers = self._borrowers.get(name)
         if borrowers is not None:

@@ -58,7 +58,6 @@ class RecurringJobs:
         self._homes: dict[str, dict[str, int]] = {}
         """Counts the schedules of tasks, by task and by `home_of`."""
         self.per_queue: dict[str, int] = {}
-        """How many jobs each queue has."""
         self.defined: list[int] = []
         """Only within one entry: the ids of the tasks' schedules that it has created or changed."""
         self.changes = 0
@@ -66,7 +65,6 @@ class RecurringJobs:
 
     @property
     def has_task_schedules(self) -> bool:
-        """Whether any job is a task's schedule."""
         return bool(self._homes)
 
     def homes_of(self, task: str) -> Iterable[str]:

@@ -59,7 +59,6 @@ class MemoryAccount:
         self.set_budget(DEFAULT_BUDGET)
 
     def set_budget(self, budget: Budget) -> None:
-        """Adopt a valid budget."""
         self.budget = budget
         # A budget of 0 means no limit.
         self.limit = budget.max_bytes or MAX_SETTING

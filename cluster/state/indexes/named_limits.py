@@ -161,7 +161,6 @@ class NamedLimits:
         return None if rule is None else rule.allowance
 
     def rate(self, limit: str, key: str) -> RateLimit | None:
-        """Return the rate limit of a key, if it has one."""
         return (self._rule(limit, key) or _NO_RULE).rate
 
     def max_cost(self, limit: str, key: str) -> int:
@@ -364,7 +363,6 @@ class NamedLimits:
             del self.paused_ms[limit]
 
     def set_hold_end(self, limit: str, key: str, now_ms: int, until_ms: int) -> None:
-        """Set the end of a key's hold."""
         state = self._take(limit, key, now_ms)
         state.held_until_ms = until_ms
         self._put(limit, key, state)

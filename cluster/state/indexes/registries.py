@@ -53,7 +53,6 @@ class ApiKeys:
         return iter([self._by_name[name] for name in self._names])
 
     def named(self, name: str) -> ApiKey | None:
-        """Return the key with this name."""
         return self._by_name.get(name)
 
     def used(self) -> list[tuple[ApiKey, KeyUse]]:
@@ -61,7 +60,6 @@ class ApiKeys:
         return [(self._by_digest[digest], use) for digest, use in self.uses.items()]
 
     def with_digest(self, digest: bytes) -> ApiKey | None:
-        """Return the key with this SHA-256 digest."""
         return self._by_digest.get(digest)
 
     def after(self, name: str, limit: int) -> list[ApiKey]:
@@ -125,7 +123,6 @@ class WorkerProfiles:
             self.size += profile_bytes(profile)
 
     def discard(self, key: ProfileKey) -> None:
-        """Remove a profile, if it is present."""
         if key in self._by_key:
             self.size -= profile_bytes(self._by_key.pop(key))
 
@@ -213,7 +210,6 @@ class TaskDeclarations:
         self.size += task_size(task)
 
     def remove(self, task: TaskDeclaration) -> None:
-        """Remove a stored task."""
         if task.lineage is not None and (name := task.lineage.takes_over):
             self._taking_over[name].remove(task)
             if not self._taking_over[name]:
@@ -270,7 +266,6 @@ class Declarations:
         return iter(list(self._by_name.values()))
 
     def get(self, name: str) -> Declaration | None:
-        """Return the declaration of a job name."""
         return self._by_name.get(name)
 
     def of_module(self, module: str) -> list[Declaration]:
@@ -285,7 +280,6 @@ class Declarations:
         self._by_module.setdefault(declaration.module, set()).add(declaration.name)
 
     def discard(self, name: str) -> None:
-        """Forget a name, if it is known."""
         if (declaration := self._by_name.pop(name, None)) is not None:
             self.size -= _declaration_size(declaration)
             names = self._by_module[declaration.module]
@@ -310,7 +304,6 @@ class RowReceipts:
         self.held: dict[str, RowReceipt] = {}
         self.released: OrderedDict[str, RowReceipt] = OrderedDict()
         self.size = 0
-        """Their bytes."""
 
     def all(self) -> list[RowReceipt]:
         """Return the receipts in an order in which `put` rebuilds this index."""

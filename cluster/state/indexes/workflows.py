@@ -174,7 +174,6 @@ class Workflows:
         subgraph.graph.users += 1
 
     def detach(self, subgraph: Subgraph) -> None:
-        """Undo `attach`."""
         del subgraph.workflow.subgraphs[subgraph.number]
         if subgraph.owner is not None:
             del subgraph.owner.added[subgraph.owner_place]

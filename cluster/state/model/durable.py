@@ -234,7 +234,6 @@ class ExecutionTable:
 
     @staticmethod
     def from_record(record: TableRecord) -> ExecutionTable:
-        """Undo `stored`."""
         table = ExecutionTable()
         table.generation = record.generation
         table._fill(record.checkpoints, record.messages, record.past_message_ids)
@@ -287,7 +286,6 @@ class ExecutionTable:
 
     @property
     def size(self) -> int:
-        """The bytes that it is charged for."""
         records = RECORD_BYTES * (len(self.checkpoints) + self.unread)
         texts = self._past_bytes + self.warning_bytes + self.stream_bytes + self.request_bytes
         if self.pin is not None:
@@ -309,7 +307,6 @@ class ExecutionTable:
 
     @property
     def unread_names(self) -> Iterable[str]:
-        """The distinct names of the unread messages."""
         return self._mailbox.keys()
 
     @property
@@ -331,7 +328,6 @@ class ExecutionTable:
             self.warning_bytes = sum(map(warning_bytes, self.warnings))
 
     def has_message(self, message_id: str) -> bool:
-        """Return whether a message with this id is unread or was received."""
         return message_id in self._message_ids
 
     def is_past(self, message_id: str) -> bool:
@@ -425,7 +421,6 @@ class ExecutionTable:
         self.request_bytes += request_bytes(request)
 
     def remove_request(self, key: AwaitedReply) -> None:
-        """Undo `put_request`, if the request is there."""
         if (request := self.requests.pop(key, None)) is not None:
             self.request_bytes -= request_bytes(request)
 

@@ -110,7 +110,6 @@ class EventBatch:
     """
 
     def __init__(self) -> None:
-        """Create an empty batch."""
         self._written = BytesWriter()
         self._read = b""
         """A copy of the written bytes, as of the last read."""
@@ -142,7 +141,6 @@ class EventBatch:
 
     @classmethod
     def unpack(cls, packed: bytes) -> EventBatch:
-        """Rebuild a batch from the result of `pack`."""
         happenings = cls()
         written, happenings._texts, happenings._tasks, happenings._step_queues = _decode(packed)
         happenings._written.write(written)
@@ -297,7 +295,6 @@ class EventBatch:
         return len(self._written) // _WIDTH
 
     def __getitem__(self, place: int) -> RawEvent:
-        """Return the event at an index."""
         if not 0 <= place < len(self):
             raise IndexError(place)
         # `getvalue` copies all bytes, so it is called only after further events were written.

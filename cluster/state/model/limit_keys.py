@@ -71,7 +71,6 @@ class KeyState:
         return meter.rate.per_ms > _SHORT_PERIOD_MS and self.slots <= _MAX_PACKED_SLOTS
 
     def record(self, limit: str, key: str) -> KeyRecord:
-        """Return it as a snapshot stores it."""
         meter = self.meter
         check_ms = self.check_ms
         until_ms = self.held_until_ms

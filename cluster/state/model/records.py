@@ -130,7 +130,6 @@ class Attempt:
         number: int = 1,
         reserved: bool = False,
     ) -> None:
-        """Create the attempt for a new lease."""
         self.token = token
         self.worker = worker
         self.lease_ms = lease_ms
@@ -166,7 +165,6 @@ class Attempt:
 
     @staticmethod
     def from_record(record: AttemptRecord) -> Attempt:
-        """Undo `stored`."""
         attempt = Attempt(record.token, record.worker, record.lease_ms, record.claimed_ms)
         attempt.started_ms = record.started_ms
         attempt.finished_ms = record.finished_ms
@@ -426,7 +424,6 @@ class Runs:
         return found
 
     def get(self, nominal_ms: int) -> Execution | None:
-        """Return the execution with a nominal time; None if there is none."""
         first = self._first
         second = self._second
         if first is None:
@@ -471,7 +468,6 @@ class Runs:
             self.add(later.pop())
 
     def last(self) -> Execution | None:
-        """Return the execution at the end; None if there is none."""
         if self._many is None:
             return self._first if self._second is None else self._second
         return next(reversed(self._many.values()), None)
@@ -502,7 +498,6 @@ class Runs:
             self.insert(second)
 
     def clear(self) -> None:
-        """Remove all executions."""
         self._first = self._second = self._many = None
 
 
@@ -594,7 +589,6 @@ def _stored_definitions(begun: dict[int, Definition]) -> dict[int, Any]:
 
 
 def _loaded_definitions(stored: dict[int, Definition | None]) -> dict[int, Definition]:
-    """Undo `_stored_definitions`."""
     begun: dict[int, Definition] = {}
     previous: Definition | None = None
     for nominal_ms, definition in stored.items():
@@ -834,7 +828,6 @@ class Recurrence:
 
     @staticmethod
     def from_record(record: RecurrenceRecord, job_id: int) -> Recurrence:
-        """Undo `stored`."""
         recurrence = Recurrence(record.timetable, record.planned_ms, record.made, job_id)
         recurrence.passed_ms = record.passed_ms
         recurrence.name = record.name

@@ -47,7 +47,6 @@ class Stream:
 
     @property
     def length(self) -> int:
-        """The number of items."""
         return self.chunks[-1].end if self.chunks else 0
 
     def place_after(self, item_id: int) -> int:
@@ -62,7 +61,6 @@ class Stream:
         return chunk.end - min(chunk.last_id - item_id, chunk.count)
 
     def append(self, items: Items) -> None:
-        """Add items at the end."""
         # A chunk is removed as a whole. So items join the last one only if it is not kept yet, and
         # has their source. Their ids must also follow its own, with no removal in between.
         last = self.chunks[-1] if len(self.chunks) > self.kept else None
@@ -180,11 +178,9 @@ class Streams:
         return [(source, name, count) for (source, name), count in counts.items() if source]
 
     def has_source(self, source: str) -> bool:
-        """Return whether any item has this source."""
         return any(x.source == source for one in self.by_name.values() for x in one.chunks)
 
     def append(self, items: Items) -> None:
-        """Add items at the end of their stream."""
         self.by_name.setdefault(items.stream, Stream()).append(items)
 
     def discard(self, is_discarded: Callable[[str], bool]) -> None:

@@ -77,7 +77,6 @@ class BulkRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return msgspec.structs.replace(self, filter=msgspec.json.encode(conditions).decode())
 
     def is_valid(self) -> bool:
-        """Check the limits."""
         return (
             self.kind in (KINDS if self.remedy is None else (GO_ON, RETRY_PARKED))
             and len(self.filter) <= MAX_FILTER_CHARS

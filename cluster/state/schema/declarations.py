@@ -72,7 +72,6 @@ class Declaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return fields[:-5] if self.pause is None else fields[:-4]
 
     def is_valid(self) -> bool:
-        """Check the limits."""
         return (
             0 < len(self.name) <= MAX_QUEUE_CHARS
             and 0 < len(self.queue) <= MAX_QUEUE_CHARS
@@ -104,7 +103,6 @@ class QueueDeclaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def has_limits(self) -> bool:
-        """Whether it sets any limit."""
         return self.limits != DEFAULT_QUEUE_SETTINGS
 
     def overridden_in(self, actual: QueueSettings) -> tuple[str, ...]:
@@ -139,7 +137,6 @@ class TaskDeclaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return fields[:-1] if self.lineage is None else fields
 
     def is_valid(self) -> bool:
-        """Check the limits."""
         return (
             0 < len(self.name) <= MAX_MODULE_CHARS
             and (self.lineage is None or len(self.lineage.former_queues) <= MAX_FORMER_QUEUES)
@@ -161,7 +158,6 @@ class Variant(msgspec.Struct, frozen=True, array_like=True, gc=False):
     versions: tuple[str, ...] = ()
 
     def is_valid(self) -> bool:
-        """Check the limits."""
         return (
             self.subject[0] in KINDS
             and max(map(len, self.subject)) <= MAX_MODULE_CHARS
@@ -181,6 +177,5 @@ class StoreUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     store: str
 
     def is_valid(self) -> bool:
-        """Check the limits."""
         texts = (self.app, self.id, self.store)
         return 0 < len(self.queue) <= MAX_QUEUE_CHARS and max(map(len, texts)) <= MAX_MODULE_CHARS

@@ -37,7 +37,6 @@ class TaskPut(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return fields if self.put_in else fields[:-1]
 
     def is_valid(self) -> bool:
-        """Check the limits."""
         texts = (self.home, self.declared_in, self.app_queue, self.put_in, *self.given)
         return (
             bool(self.home)

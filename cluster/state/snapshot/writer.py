@@ -241,7 +241,6 @@ class SnapshotWriter(ChangeListener):
         return self
 
     def __next__(self) -> bytes:
-        """Encode and return the next chunk."""
         try:
             return next(self._chunks)
         except StopIteration:
@@ -275,7 +274,6 @@ class SnapshotWriter(ChangeListener):
         self._store.workflows.views.append(self._workflows)
 
     def reads(self, store: Store) -> bool:
-        """Return whether this is a snapshot of `store`."""
         return self._store is store
 
     # Change notifications.
