@@ -71,7 +71,7 @@ class DispatchSettings(msgspec.Struct, frozen=True, kw_only=True):
     def validate(self) -> None:
         """Raise ValueError if a setting is out of range or inconsistent with another."""
         for name in self.__struct_fields__:
-            least = 0 if name.startswith(("lookahead_", "max_batch_wait", "keys_take")) else 1
+            least = 0 if name.startswith(("lookahead_", "max_batch_wait")) else 1
             if getattr(self, name) < least:
                 raise ValueError(f"{name} must be at least {least}")
         if self.lookahead_span_max_ms < self.lookahead_span_ms:

@@ -17,6 +17,7 @@ from collections.abc import Callable, Container, Sequence
 from typing import Final
 
 from timeball.cluster.dispatch.claims.roster import Profile
+from timeball.cluster.state.model.counts import remove_from
 
 LISTED_MS: Final = 30_000
 """How long a worker is listed after its next request could be expected."""
@@ -164,8 +165,8 @@ class WorkerRegistry:
             vacated.clear()
         ran_ms = now_ms if presence.until_ms > now_ms else presence.seen_ms
         vacated[presence.queue] = max(ran_ms, vacated.get(presence.queue, ran_ms))
-        _delete(self._by_queue, presence.queue, presence.worker)
-        _delete(self._by_worker, presence.worker, presence.queue)
+        remove_from(self._by_queue, presence.queue, presence.worker)
+        remove_from(self._by_worker, presence.worker, presence.queue)
 
     def set_store_problem(self, presence: Presence, problem: tuple[str, str] | None) -> None:
         """Record the name and the error of an object store that the worker cannot use."""
@@ -293,10 +294,7 @@ class WorkerRegistry:
         del group.members[presence]
         self._profiles.pop(presence.queue, None)
         if not group.members:
-            groups = self._groups[presence.queue]
-            del groups[_group_key(group.profile)]
-            if not groups:
-                del self._groups[presence.queue]
+            remove_from(self._groups, presence.queue, _group_key(group.profile))
 
     def _weigh_tasks(self, presence: Presence, change: int) -> None:
         """Add (1) or remove (-1) an entry's share of its tasks. Equal copies count each."""
@@ -336,10 +334,3 @@ class WorkerRegistry:
 
 def _group_key(profile: Profile) -> Profile | None:
     return None if profile is UNKNOWN else profile
-
-
-def _delete(index: dict[str, dict[str, Presence]], outer: str, inner: str) -> None:
-    entries = index[outer]
-    del entries[inner]
-    if not entries:
-        del index[outer]

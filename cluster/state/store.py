@@ -43,7 +43,14 @@ from timeball.cluster.state.indexes.registries import (
 )
 from timeball.cluster.state.indexes.rounds import Rounds
 from timeball.cluster.state.indexes.workflows import Workflows
-from timeball.cluster.state.model.counts import ConfiguredQueue, Counters, QueueCounts, add_count
+from timeball.cluster.state.model.counts import (
+    ConfiguredQueue,
+    Counters,
+    QueueCounts,
+    add_count,
+    discard_from,
+    remove_from,
+)
 from timeball.cluster.state.model.events import EventBatch
 from timeball.cluster.state.model.records import (
     Execution,
@@ -278,8 +285,7 @@ class Store:
         """Add a job without executions, creating its queue if necessary. Its size is set."""
         counts = self.queues.get(job.queue)
         if counts is None:
-            counts = self.queues[job.queue] = QueueCounts(job.queue)
-            self.queue_names.add(job.queue)
+            counts = self.add_queue(job.queue)
         counts.jobs += 1
         if job.options is not NO_OPTIONS:
             counts.count_options(job.options, 1)
@@ -295,6 +301,17 @@ class Store:
                 self.names[recurrence.name] = job
                 self.ended_schedules.forget(recurrence.name)
                 self.index_round(job)
+
+    def add_queue(self, name: str) -> QueueCounts:
+        counts = self.queues[name] = QueueCounts(name)
+        self.queue_names.add(name)
+        return counts
+
+    def drop_if_empty(self, counts: QueueCounts) -> None:
+        """A queue exists only while it has jobs. Its settings are stored apart, and stay."""
+        if counts.jobs == 0:
+            del self.queues[counts.name]
+            self.queue_names.remove(counts.name)
 
     def index_round(self, job: Job) -> None:
         """Update `rounds` when a timetable begins or ends, or an ended one gains or loses a run."""
@@ -327,9 +344,7 @@ class Store:
             if recurrence.paused_ms and one > 0:
                 self.paused.setdefault(job.queue, {})[job] = None
             elif recurrence.paused_ms:
-                del self.paused[job.queue][job]
-                if not self.paused[job.queue]:
-                    del self.paused[job.queue]
+                remove_from(self.paused, job.queue, job)
             self.parked += one if recurrence.parked else 0
             self.index_pause(job)
 
@@ -337,10 +352,8 @@ class Store:
         """Update `paused_by_hand` after a change of a job's pause or owner."""
         if job in self.paused.get(job.queue, ()) and is_paused_by_hand(job):
             self.paused_by_hand.setdefault(job.queue, {})[job] = None
-        elif (listed := self.paused_by_hand.get(job.queue)) is not None:
-            listed.pop(job, None)
-            if not listed:
-                del self.paused_by_hand[job.queue]
+        else:
+            discard_from(self.paused_by_hand, job.queue, job)
 
     def end_timetable(self, job: Job) -> None:
         """End a job's timetable, so that it creates no further occurrence."""

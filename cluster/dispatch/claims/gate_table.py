@@ -21,7 +21,7 @@ from timeball.cluster.dispatch.claims.lanes import (
 from timeball.cluster.state.indexes import named_limits
 from timeball.cluster.state.indexes.named_limits import Obstacle
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.counts import add_count
+from timeball.cluster.state.model.counts import add_count, remove_from
 from timeball.cluster.state.model.records import Execution, limits_of
 from timeball.cluster.state.schema.named_limits import LimitKey, LimitUse, Uses
 from timeball.wheel.rotation import TurnPosition
@@ -122,9 +122,7 @@ class GateTable:
         if gate.lanes or gate.places:
             return
         by_name = self.named if gate.is_named else self.keyed
-        del by_name[gate.name][gate.key]
-        if not by_name[gate.name]:
-            del by_name[gate.name]
+        remove_from(by_name, gate.name, gate.key)
 
     def next_number(self) -> int:
         """Return a number that is higher than all before it."""

@@ -48,6 +48,7 @@ from timeball.cluster.state.indexes.key_holders import key_right
 from timeball.cluster.state.indexes.named_limits import TOO_MANY_KEYS, Obstacle
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.batches import batch_size
+from timeball.cluster.state.model.counts import remove_from
 from timeball.cluster.state.model.records import Execution, definition_of, options_of, timeout_of
 from timeball.cluster.state.schema.durable import FOREVER_MS, CheckpointStatus
 from timeball.cluster.state.schema.named_limits import LimitUse, Uses
@@ -739,10 +740,7 @@ class Gatekeeper:
         lane.remove(entry)
         self.table.count_waiting(lane, -1)
         if queue is None:
-            tickets = self.tickets[entry.execution]
-            del tickets[str(lane.kind)]
-            if not tickets:
-                del self.tickets[entry.execution]
+            remove_from(self.tickets, entry.execution, str(lane.kind))
         else:
             queue.remove(entry.order[1])
             if not queue.total:

@@ -23,6 +23,7 @@ from timeball.cluster.state.apply.durable.backpressure import AMPLE
 from timeball.cluster.state.apply.durable.overdraft import SMALL_BYTES, has_waited
 from timeball.cluster.state.indexes.durable import Need
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.counts import remove_from
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.model.transitions import TERMINAL
 
@@ -83,9 +84,7 @@ class _ShortQueue:
     def unblock(self, execution: Execution) -> None:
         keys = self.blocked.pop(execution)
         for lines, key in zip((self.ranks, self.families), keys, strict=True):
-            del lines[key][execution]
-            if not lines[key]:
-                del lines[key]
+            remove_from(lines, key, execution)
 
 
 class RoomBlocked:

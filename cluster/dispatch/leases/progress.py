@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.proposal_batcher import BYTES_PER_ITEM, ProposalBatcher
 from timeball.cluster.runtime.timers import Handle
+from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.operations import ReportProgress
 
@@ -93,9 +94,7 @@ class ProgressReports:
 
     def _ended(self, names: Sequence[LeaseId]) -> None:
         for name in names:
-            self._in_flight[name] -= 1
-            if not self._in_flight[name]:
-                del self._in_flight[name]
+            add_count(self._in_flight, name, -1)
 
     def _settled(self, names: Sequence[LeaseId], _verdicts: Sequence[object]) -> None:
         """Discard reports that are now in the state, or whose lease has ended."""

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
+from timeball.cluster.state.model.counts import remove_from
 from timeball.cluster.state.model.records import Job
 from timeball.wheel import PRIORITIES
 
@@ -35,9 +36,7 @@ class JobLine:
         if job in self.priorities:
             del self._lines[self.priorities.pop(job)][job]
             queue = self._queues.pop(job)
-            del self.by_queue[queue][job]
-            if not self.by_queue[queue]:
-                del self.by_queue[queue]
+            remove_from(self.by_queue, queue, job)
 
     def top_priority(self) -> int:
         """Return the priority of the first job; -1 if there is none."""

@@ -370,7 +370,4 @@ def _drop_job(store: Store, job: Job) -> None:
     counts.jobs -= 1
     if job.options is not NO_OPTIONS:
         counts.count_options(job.options, -1)
-    # A queue exists only while it has jobs. Its settings are stored apart, and stay.
-    if counts.jobs == 0:
-        del store.queues[job.queue]
-        store.queue_names.remove(job.queue)
+    store.drop_if_empty(counts)

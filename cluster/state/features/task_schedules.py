@@ -81,9 +81,7 @@ def _move(store: Store, job: Job, item: Redefinition, options: Options) -> None:
     assert job.recurrence is not None
     source = store.queues[job.queue]
     live = list(job.recurrence.live.values())
-    if (target := store.queues.get(item.queue)) is None:
-        target = store.queues[item.queue] = QueueCounts(item.queue)
-        store.queue_names.add(item.queue)
+    target = store.queues.get(item.queue) or store.add_queue(item.queue)
     # The event is emitted before and after the move, so that the readers of both queues get it.
     store.events.of_job(job, EventKind.JOB_UPDATED, REASON)
     if item.queue != job.queue:
@@ -111,9 +109,7 @@ def _move(store: Store, job: Job, item: Redefinition, options: Options) -> None:
     for run in live:
         store.durable.add_paused(run)
         store.durable.add_parked(run)
-    if not source.jobs:
-        del store.queues[source.name]
-        store.queue_names.remove(source.name)
+    store.drop_if_empty(source)
     store.events.of_job(job, EventKind.JOB_UPDATED, REASON)
     store.touched += live
     # Its runs may now wait for a concurrency key whose holder waits for them.

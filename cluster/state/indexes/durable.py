@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from timeball.cluster.state.indexes.key_holders import KeyHolders
 from timeball.cluster.state.indexes.memory import MemoryAccount
+from timeball.cluster.state.model.counts import discard_from, remove_from
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.schema.api_keys import Scope
 from timeball.cluster.state.schema.definitions import NewJob
@@ -85,10 +86,7 @@ class DurableIndex:
             self.paused.setdefault(execution.job.queue, {})[execution] = None
 
     def discard_paused(self, execution: Execution) -> None:
-        if (listed := self.paused.get(execution.job.queue)) is not None:
-            listed.pop(execution, None)
-            if not listed:
-                del self.paused[execution.job.queue]
+        discard_from(self.paused, execution.job.queue, execution)
 
     def add_parked(self, execution: Execution) -> None:
         """List an execution under its queue, if it is parked."""
@@ -96,10 +94,7 @@ class DurableIndex:
             self.parked.setdefault(execution.job.queue, {})[execution] = None
 
     def discard_parked(self, execution: Execution) -> None:
-        if (listed := self.parked.get(execution.job.queue)) is not None:
-            listed.pop(execution, None)
-            if not listed:
-                del self.parked[execution.job.queue]
+        discard_from(self.parked, execution.job.queue, execution)
 
     def add(self, execution: Execution) -> None:
         """Add an unfinished execution that was loaded with its table."""
@@ -148,9 +143,7 @@ class DurableIndex:
             return
         for job, message_id in _awaited_replies(execution):
             by_id = self.awaiting[job]
-            del by_id[message_id][execution]
-            if not by_id[message_id]:
-                del by_id[message_id]
+            remove_from(by_id, message_id, execution)
             if not by_id:
                 del self.awaiting[job]
 
@@ -160,9 +153,7 @@ class DurableIndex:
         is_under_own = execution in self.receiving.get(own, ())
         groups = [own] if is_under_own else list(self.receiving)
         for group in groups:
-            self.receiving[group].pop(execution, None)
-            if not self.receiving[group]:
-                del self.receiving[group]
+            discard_from(self.receiving, group, execution)
 
     def add_asker(self, asker: Execution, key: AwaitedReply) -> None:
         """List an unfinished execution under a request that it has sent."""
@@ -211,12 +202,9 @@ class DurableIndex:
     def discard_pinned(self, execution: Execution) -> None:
         """Undo `add_pinned`, before the execution ends or changes its version or its queue."""
         by_queue = self.pinned.get(execution.version)
-        queue = execution.job.queue
         # It may not be listed: a dead letter keeps its version, but has left this index.
-        if by_queue is not None and execution in by_queue.get(queue, ()):
-            del by_queue[queue][execution]
-            if not by_queue[queue]:
-                del by_queue[queue]
+        if by_queue is not None:
+            discard_from(by_queue, execution.job.queue, execution)
             if not by_queue:
                 del self.pinned[execution.version]
 

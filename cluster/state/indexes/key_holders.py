@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from typing import Final, TypeAlias
 
+from timeball.cluster.state.model.counts import discard_from, remove_from
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.feature_levels import KEY_RIGHTS
 
@@ -67,9 +68,7 @@ class KeyHolders:
             return
         table.holds_key = False
         name = (job.queue, job.options.concurrency_key)
-        del self._by_key[name][job.id, execution.nominal_ms]
-        if not self._by_key[name]:
-            del self._by_key[name]
+        remove_from(self._by_key, name, (job.id, execution.nominal_ms))
 
     def add_lease(self, execution: Execution) -> None:
         """Note that an execution is leased. It may be using its lender's place."""
@@ -81,11 +80,7 @@ class KeyHolders:
 
     def discard_lease(self, execution: Execution) -> None:
         name = (execution.job.queue, execution.job.options.concurrency_key)
-        borrowers = self._borrowers.get(name)
-        if borrowers is not None:
-            borrowers.pop(execution, None)
-            if not borrowers:
-                del self._borrowers[name]
+        discard_from(self._borrowers, name, execution)
 
     def holders_in(self, queues: set[str]) -> list[_Identity]:
         """Return the holders of these queues' keys, in the same order on every node."""

@@ -8,6 +8,7 @@ from typing import Final
 
 from timeball.cluster.state.indexes.app_versions import AppVersions
 from timeball.cluster.state.indexes.listings import SortedNames
+from timeball.cluster.state.model.counts import remove_from
 from timeball.cluster.state.model.sizes import profile_bytes, string_bytes
 from timeball.cluster.state.schema.api_keys import ApiKey, KeyUse
 from timeball.cluster.state.schema.bulk import MAX_KEPT, RUNNING, BulkAction, BulkRequest
@@ -215,9 +216,7 @@ class TaskDeclarations:
             if not self._taking_over[name]:
                 del self._taking_over[name]
         self.changes += 1
-        del self._by_name[task.name][task.queue]
-        if not self._by_name[task.name]:
-            del self._by_name[task.name]
+        remove_from(self._by_name, task.name, task.queue)
         self._index_sensitive(task.name)
         self.count -= 1
         self.size -= task_size(task)

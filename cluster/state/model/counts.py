@@ -23,6 +23,21 @@ def add_count(counts: dict[Any, int], key: object, one: int) -> None:
         del counts[key]
 
 
+def remove_from(groups: dict[Any, Any], key: object, member: object) -> None:
+    """Remove a member from the dict of its key. A key without members is not listed."""
+    group = groups[key]
+    del group[member]
+    if not group:
+        del groups[key]
+
+
+def discard_from(groups: dict[Any, Any], key: object, member: object) -> None:
+    """Like `remove_from`, for a member that may be absent."""
+    group = groups.get(key)
+    if group is not None and member in group:
+        remove_from(groups, key, member)
+
+
 @dataclass
 class QueueCounts:
     """A queue's current counts and its totals.

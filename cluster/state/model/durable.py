@@ -13,7 +13,7 @@ from typing import Final
 
 from msgspec.structs import astuple, replace
 
-from timeball.cluster.state.model.counts import add_count
+from timeball.cluster.state.model.counts import add_count, discard_from
 from timeball.cluster.state.model.streams import Streams
 from timeball.cluster.state.schema.api_keys import Scope
 from timeball.cluster.state.schema.durable import (
@@ -408,11 +408,7 @@ class ExecutionTable:
         self.checkpoint_bytes -= checkpoint_bytes(checkpoint)
         self.children.pop(checkpoint.name, None)
         self.awaited.pop(checkpoint.name, None)
-        receivers = self._receivers.get(checkpoint.message)
-        if receivers is not None:
-            receivers.pop(checkpoint.name, None)
-            if not receivers:
-                del self._receivers[checkpoint.message]
+        discard_from(self._receivers, checkpoint.message, checkpoint.name)
 
     def put_request(self, request: SentRequest) -> None:
         """Add a request that the execution has sent, or replace it."""

@@ -102,10 +102,7 @@ def move(store: Store, execution: Execution, queue: str, why: str) -> str:
     if refusal is not None:
         return obstacles.NO_ROOM
     source = store.queues[job.queue]
-    target = store.queues.get(queue)
-    if target is None:
-        target = store.queues[queue] = QueueCounts(queue)
-        store.queue_names.add(queue)
+    target = store.queues.get(queue) or store.add_queue(queue)
     # A debt is what it has stored beyond the limit of the old queue. The new one has room for it.
     store.durable.clear_debt(execution)
     _count(source, job, execution.size, -1)
@@ -114,9 +111,7 @@ def move(store: Store, execution: Execution, queue: str, why: str) -> str:
         source.suspended -= 1
         target.suspended += 1
         store.durable.remove_awaiting(execution)
-    if not source.jobs:
-        del store.queues[source.name]
-        store.queue_names.remove(source.name)
+    store.drop_if_empty(source)
     job.version += 1
     # The event is emitted before and after the move, so that the readers of both queues get it.
     store.events.of_job(job, EventKind.JOB_UPDATED, why)
