@@ -48,13 +48,13 @@ from timeball.cluster.state.model.backoff import backoff_ms
 from timeball.cluster.state.model.batches import refund_if_shared
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
-from timeball.cluster.state.model.only_start import may_repeat
 from timeball.cluster.state.model.records import (
     UNCOUNTED,
     Attempt,
     Execution,
     ExecutionState,
     Outcome,
+    may_repeat,
     retry_of,
 )
 from timeball.cluster.state.model.timetables import waits

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from timeball.cluster.state.hooks import Feature, Section
 from timeball.cluster.state.schema.feature_levels import IDENTITIES
-from timeball.cluster.state.schema.identities import Identity
+from timeball.cluster.state.schema.settings import Identity
 from timeball.cluster.state.store import Store
 
 

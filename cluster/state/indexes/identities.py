@@ -23,7 +23,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.cluster.state.model.records import OF_ITS_JOB, Execution
-from timeball.cluster.state.schema.identities import Identity
+from timeball.cluster.state.schema.settings import Identity
 
 _CHARS_IN_KEY: Final = 10
 """40 random bits. A key then has at most 41 characters, and some providers accept only 45."""

@@ -12,8 +12,7 @@ from __future__ import annotations
 from math import isqrt
 from typing import Final
 
-from timeball.cluster.state.model.only_start import may_repeat
-from timeball.cluster.state.model.records import Attempt, Execution, Outcome
+from timeball.cluster.state.model.records import Attempt, Execution, Outcome, may_repeat
 
 _LOST: Final = (Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)
 _LOSSES_UNTIL_ALONE: Final = 2

@@ -39,6 +39,7 @@ from timeball.cluster.state.schema.durable import (
     Parked,
     TableRecord,  # noqa: F401 — named by a layout
 )
+from timeball.cluster.state.schema.feature_levels import ONLY_STARTS
 from timeball.cluster.state.schema.layouts import layout, slots
 from timeball.cluster.state.schema.named_limits import PER_TENANT, Uses, for_tenant
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
@@ -1116,6 +1117,18 @@ def retry_of(execution: Execution) -> RetryPolicy:
     """Return an execution's retry policy."""
     job = execution.job
     return job.retry if job.recurrence is None else definition_of(execution).retry
+
+
+def may_repeat(execution: Execution, level: int) -> bool:
+    """Whether an execution whose handler has run may run again without using an attempt.
+
+    One attempt is one start, so no attempt of a job that has only one is refunded. A worker applies
+    that rule to the jobs that it interrupts, because only it knows which have begun.
+    """
+    if level < ONLY_STARTS or retry_of(execution).max_attempts > 1:
+        return True
+    # A durable run only replays what it has stored.
+    return execution.table is not None and len(execution.table.checkpoints) > 0
 
 
 def options_of(execution: Execution) -> Options:
