@@ -55,9 +55,9 @@ _encode = msgspec.msgpack.Encoder().encode
 _ABSENT: Final = b""
 """Saved in place of the record of a job that was put back after the snapshot began."""
 _Sections: TypeAlias = dict[int, Iterable[object]]
+"""The fields of the records of each kind, as they were when the snapshot began."""
 _FormerKeys: TypeAlias = dict[int, tuple[KeyName, int]]
 """By id, the name and `since_ms` of the keys that have changed since a snapshot began."""
-"""The fields of the records of each kind, as they were when the snapshot began."""
 CHUNK_HEAD: Final = Layout(">BBBI")
 # MessagePack's marks of an array of two, and of an array or bytes with a length in four bytes.
 _PAIR = 0x92
