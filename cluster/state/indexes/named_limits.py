@@ -57,8 +57,7 @@ PAUSED: Final = "paused"
 HELD: Final = "held"
 MAX_CONCURRENCY: Final = "max_concurrency"
 RATE_LIMIT: Final = "rate_limit"
-OBSTACLES: Final = (UNDECLARED, COST_TOO_HIGH, PAUSED, HELD, MAX_CONCURRENCY, RATE_LIMIT)
-"""Why a use does not fit. If several apply, the first is given."""
+"""These six say why a use does not fit. If several apply, the first is given."""
 TOO_MANY_KEYS: Final = "too_many_keys"
 """The reason for a use that fits, but `lacks_memory`."""
 

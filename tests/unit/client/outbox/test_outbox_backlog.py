@@ -1,7 +1,6 @@
 """The rows that wait in an outbox: tenants take turns, and a cancel or an erase counts them."""
 
 import random
-from datetime import timedelta
 from itertools import combinations
 
 import pytest
@@ -186,7 +185,7 @@ def test_no_row_passes_one_with_its_idempotency_key(shop):
 def test_delete_of_a_schedule_does_not_pass_its_put(shop):
     commit(shop, 12, tenant="flood")
     change = ScheduleChange("mail.sync", "mail", [""], of_task=OfTask("send", "mail", "sync"))
-    put = JobPut(queue="mail", schedule=Every(timedelta(days=1)), tenant="flood")
+    put = JobPut(queue="mail", schedule=Every(interval_ms=86_400_000), tenant="flood")
     rows = [schedule_row(replace(change, job=put)), schedule_row(change)]
     with shop.connection:
         shop.connection.execute(*next(table.inserts("sqlite", rows)))

@@ -7,7 +7,8 @@ import pytest
 from timeball.cluster.state.model import dead_reasons
 from timeball.cluster.state.model.records import ExecutionState, JobState, Outcome, OutcomeKind
 from timeball.cluster.state.schema.definitions import Every, RetryPolicy, Timetable
-from timeball.cluster.state.schema.operations import ExpireHistory
+from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
+from timeball.cluster.state.schema.operations import ExpireHistory, RaiseLevel
 from timeball.cluster.state.schema.results import ItemResult
 
 
@@ -62,6 +63,7 @@ def test_dead_letter_of_a_cancelled_job_can_be_purged_but_not_replayed(log):
 
 
 def test_dead_letter_of_a_cancelled_job_outlasts_a_compaction(log):
+    log.apply(RaiseLevel(log.machine.level, SUPPORTED_LEVEL))
     log.settings(keep_finished_ms=1_000)
     hold, _ = log.claimed(retry=RetryPolicy(1), timetable=Timetable((Every(1_000, 0),)))
     log.fail(hold, log.execution(hold).token)
