@@ -12,6 +12,14 @@ RULES = (
         ["test_a_dead_child_stays_as_long_as_its_parent"],
     ),
     Mutant(
+        "compaction-deletes-a-cancelled-jobs-dead-letter",
+        "A dead letter has no default age limit, even if its job is cancelled.",
+        "cluster/state/features/compaction.py::_AgeLimits.dead",
+        "self._store.level < feature_levels.KEPT_DEAD_LETTERS",
+        "True",
+        ["test_dead_letter_of_a_cancelled_job_outlasts_a_compaction"],
+    ),
+    Mutant(
         "retention-keeps-a-failed-step",
         "A failed workflow expires by the shortest age limit of its failed steps' queues.",
         "cluster/state/features/compaction.py::_AgeLimits._workflow_limit",
