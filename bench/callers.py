@@ -20,7 +20,7 @@ import msgspec
 
 from timeball.bench.harness.console import WorkloadFailed, keep_option
 from timeball.bench.harness.probes import read_family_usage
-from timeball.bench.harness.runner import STEP_LIMIT_S, Runner, run_timeball, run_trial
+from timeball.bench.harness.runner import STEP_LIMIT_S, Runner, run_trial
 from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.client import App, Client
 from timeball.client.cli.options import option
@@ -50,10 +50,8 @@ class Throughput(msgspec.Struct):
     nodes_cpu_us: int
     """For each job, of all nodes and their archives."""
 
-    @property
-    def violations(self) -> list[str]:
-        """A measurement checks no guarantee."""
-        return []
+    violations: list[str] = []
+    """Empty, because a measurement checks no guarantee."""
 
 
 def call_repeatedly(enqueue: Callable[[int], None]) -> None:
@@ -85,36 +83,26 @@ async def measure(callers: int, seconds: float, runner: Runner, nodes: int = 3) 
     """Let the callers enqueue as fast as they can, and wait for their jobs."""
     cluster = await runner.cluster(names=tuple("abc"[:nodes]))
     client = await runner.client(cluster.urls)
-    urls = ",".join(cluster.urls)
-    environment = {**os.environ, "TIMEBALL_URLS": urls}
-    # The worker imports this module to find `app`.
-    worker = asyncio.create_task(run_timeball("worker", __name__, env=environment))
-    try:
-        processes = []
-        for number in range(callers):
-            caller = WorkerProcess(f"caller-{number + 1}", runner.directory)
-            runner.push_async_callback(caller.end)
-            arguments = urls, str(seconds)
-            processes.append(
-                await caller.start(call_repeatedly, enqueue_note, *arguments, piped=True)
-            )
-        # Each caller prints a line after its warm-up, and waits. So they all start together.
-        for process in processes:
-            assert process.stdout is not None
-            await process.stdout.readline()
-        # The jobs of the warm-up end first. That also shows that the worker has started.
-        await in_time("the worker", _until_idle(client), STEP_LIMIT_S)
-        runner.show("Enqueueing")
-        began = time.monotonic()
-        cpu_s = _cpu_s(cluster)
-        times = [each for own in await asyncio.gather(*map(_run_caller, processes)) for each in own]
-        await in_time("the jobs", _until_idle(client), STEP_LIMIT_S)
-        took_s = time.monotonic() - began
-        cpu_s = _cpu_s(cluster) - cpu_s
-    finally:
-        worker.cancel()
-        # `run_timeball` kills its process when it is cancelled.
-        await asyncio.wait([worker])
+    runner.start_default_worker(__name__, cluster.urls)
+    arguments = ",".join(cluster.urls), str(seconds)
+    processes = []
+    for number in range(callers):
+        caller = WorkerProcess(f"caller-{number + 1}", runner.directory)
+        runner.push_async_callback(caller.end)
+        processes.append(await caller.start(call_repeatedly, enqueue_note, *arguments, piped=True))
+    # Each caller prints a line after its warm-up, and waits. So they all start together.
+    for process in processes:
+        assert process.stdout is not None
+        await process.stdout.readline()
+    # The jobs of the warm-up end first. That also shows that the worker has started.
+    await in_time("the worker", _until_idle(client), STEP_LIMIT_S)
+    runner.show("Enqueueing")
+    began = time.monotonic()
+    cpu_s = _cpu_s(cluster)
+    times = [each for own in await asyncio.gather(*map(_run_caller, processes)) for each in own]
+    await in_time("the jobs", _until_idle(client), STEP_LIMIT_S)
+    took_s = time.monotonic() - began
+    cpu_s = _cpu_s(cluster) - cpu_s
     jobs = len(times)
     enqueue_ms = round(1_000 * median(times), 2)
     return Throughput(jobs, round(jobs / took_s), enqueue_ms, round(1e6 * cpu_s / jobs))

@@ -7,7 +7,6 @@ clock, which its processes share.
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from functools import partial
 from pathlib import Path
@@ -17,7 +16,7 @@ import click
 import msgspec
 
 from timeball.bench.harness.console import keep_option
-from timeball.bench.harness.runner import Runner, run_timeball, run_trial
+from timeball.bench.harness.runner import Runner, run_trial
 from timeball.client import App, Client, current_execution
 from timeball.client.cli.options import option
 from timeball.cluster.dev.timeouts import in_time
@@ -57,29 +56,20 @@ class RoundTrip(msgspec.Struct):
     child_ms: float
     """One child of a durable task."""
 
-    @property
-    def violations(self) -> list[str]:
-        """A measurement checks no guarantee."""
-        return []
+    violations: list[str] = []
+    """Empty, because a measurement checks no guarantee."""
 
 
 async def measure(jobs: int, runner: Runner) -> RoundTrip:
     """Time `jobs` jobs, and about as many children."""
     urls = (await runner.cluster()).urls
     client = await runner.client(urls)
-    environment = {**os.environ, "TIMEBALL_URLS": ",".join(urls)}
-    # The worker imports this module to find `app`.
-    worker = asyncio.create_task(run_timeball("worker", __name__, env=environment))
-    try:
-        await in_time("the worker", _until_served(client), _WAIT_MS / 1_000)
-        runner.show("Timing jobs")
-        trips = [await _time_job(client) for _ in range(_WARM_UP + jobs)][_WARM_UP:]
-        runner.show("Timing children")
-        children = [await _time_child(client) for _ in range(max(jobs // CHILDREN, 1))]
-    finally:
-        worker.cancel()
-        # `run_timeball` kills its process when it is cancelled.
-        await asyncio.wait([worker])
+    runner.start_default_worker(__name__, urls)
+    await in_time("the worker", _until_served(client), _WAIT_MS / 1_000)
+    runner.show("Timing jobs")
+    trips = [await _time_job(client) for _ in range(_WARM_UP + jobs)][_WARM_UP:]
+    runner.show("Timing children")
+    children = [await _time_child(client) for _ in range(max(jobs // CHILDREN, 1))]
     stages = [*zip(*trips, strict=True), children]
     return RoundTrip(*(round(1_000 * median(times), 2) for times in stages))
 

@@ -19,7 +19,7 @@ from unittest import mock
 import aiohttp
 import msgspec
 
-from timeball.bench.archive.searches import succeeded
+from timeball.bench.archive.searches import one_time_job, succeeded
 from timeball.bench.harness.console import Show, WorkloadFailed
 from timeball.bench.load.results import Figures
 from timeball.cluster.archive import commands, rows
@@ -33,8 +33,7 @@ from timeball.cluster.search.hashing import Entries
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.indexes.workflows import Workflows
-from timeball.cluster.state.model.records import Execution, Job, JobState, Runs
-from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
+from timeball.cluster.state.model.records import Execution, Job, JobState
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 
@@ -77,18 +76,7 @@ def writes(size: int, now_ms: int) -> Iterator[commands.Write]:
         ended: list[Execution | Job] = []
         for number in range(first, min(first + _ARCHIVED_PER_ENTRY, size)):
             payload = rows.encode(_payload(FIRST_ORDER + number))
-            job = Job(
-                id=_job_id(number),
-                queue="orders",
-                payload=payload,
-                created_ms=now_ms,
-                retry=DEFAULT_POLICY,
-                priority=5,
-                partition_key="",
-                timeout_ms=0,
-                idempotency_key="",
-                executions=Runs(),
-            )
+            job = one_time_job(_job_id(number), "orders", payload, created_ms=now_ms)
             job.options = _OPTIONS
             job.state = JobState.COMPLETED
             ended.append(succeeded(job, "worker", now_ms))

@@ -109,6 +109,22 @@ def _key(number: int) -> str:
     return f"order-{number * 2_654_435_761 % 2**40:012x}"
 
 
+def one_time_job(job_id: int, queue: str, payload: bytes, *, created_ms: int, key: str = "") -> Job:
+    """Return a job with default settings. `key` is its idempotency key."""
+    return Job(
+        id=job_id,
+        queue=queue,
+        payload=payload,
+        created_ms=created_ms,
+        retry=DEFAULT_POLICY,
+        priority=5,
+        partition_key="",
+        timeout_ms=0,
+        idempotency_key=key,
+        executions=Runs(),
+    )
+
+
 def succeeded(job: Job, worker: str, now_ms: int) -> Execution:
     """Return an execution of a job that was due 9 ms ago, and has just succeeded."""
     attempt = Attempt(job.id, worker, 10_000, now_ms - 5)
@@ -137,18 +153,7 @@ def _entry(first: int) -> bytes:
         queue = f"queue-{number % 7}"
         # This is a MessagePack string of 62 characters: the 64 bytes of the load benchmarks.
         payload = b"\xd9\x3e%062d" % number
-        job = Job(
-            id=job_id,
-            queue=queue,
-            payload=payload,
-            created_ms=now_ms - 9,
-            retry=DEFAULT_POLICY,
-            priority=5,
-            partition_key="",
-            timeout_ms=0,
-            idempotency_key=key,
-            executions=Runs(),
-        )
+        job = one_time_job(job_id, queue, payload, created_ms=now_ms - 9, key=key)
         job.options = _OPTIONS[number % 100]
         execution = succeeded(job, f"worker-{number % 13}", now_ms)
         attempt = execution.latest

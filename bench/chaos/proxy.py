@@ -57,20 +57,16 @@ class Direction:
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self.rule = CLEAR
-        self._open = asyncio.Event()
-        self._open.set()
+        self.is_open = asyncio.Event()
+        self.is_open.set()
 
     def set_rule(self, rule: Rule) -> None:
         """Apply a rule to both new and buffered data."""
         self.rule = rule
         if rule.passing:
-            self._open.set()
+            self.is_open.set()
         else:
-            self._open.clear()
-
-    async def passable(self) -> None:
-        """Wait until bytes may pass."""
-        await self._open.wait()
+            self.is_open.clear()
 
     def draw_delay_s(self) -> float:
         """Return the delay for a new chunk, or raise ConnectionResetError to break the link."""
@@ -131,8 +127,8 @@ class Proxy:
 
     async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         # A TCP handshake needs both directions, so the target must see no connection until then.
-        await self._outbound.passable()
-        await self._inbound.passable()
+        await self._outbound.is_open.wait()
+        await self._inbound.is_open.wait()
         onward_reader, onward_writer = await asyncio.open_connection(HOST, self._target_port)
         outbound = _pump(reader, onward_writer, self._outbound)
         try:
@@ -181,7 +177,7 @@ async def _write(
         due, data = await held.get()
         if due > clock():
             await asyncio.sleep(due - clock())
-        await direction.passable()
+        await direction.is_open.wait()
         if not data:
             return
         writer.write(data)

@@ -128,22 +128,10 @@ class RecordingClient(Client):
         )
         return answer
 
-    async def replay(
-        self,
-        execution_ids: Sequence[str],
-        *,
-        from_checkpoint: str | None = None,
-        drop_messages: bool = False,
-        keep_messages: bool = False,
-    ) -> list[messages.Replayed]:
+    async def replay(self, execution_ids: Sequence[str], **options: Any) -> list[messages.Replayed]:
         """Replay dead executions and record the results."""
         sent_us = self.recorder.clock_us()
-        answers = await super().replay(
-            execution_ids,
-            from_checkpoint=from_checkpoint,
-            drop_messages=drop_messages,
-            keep_messages=keep_messages,
-        )
+        answers = await super().replay(execution_ids, **options)
         for answer in answers:
             self.recorder.record(
                 ReplayAcknowledged(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -85,6 +86,13 @@ class Runner(AsyncExitStack):
         # The stack unwinds in reverse, so the workers stop while their cluster still runs.
         self.push_async_callback(pool.end)
         return pool
+
+    def start_default_worker(self, module: str, urls: Sequence[str]) -> None:
+        """Run `timeball worker` with default options, for the `app` of a module."""
+        environment = {**os.environ, "TIMEBALL_URLS": ",".join(urls)}
+        worker = asyncio.create_task(run_timeball("worker", module, env=environment))
+        self.push_async_callback(asyncio.wait, [worker])
+        self.callback(worker.cancel)  # `run_timeball` then kills its process
 
     def logged_errors(self, node: str) -> list[str]:
         """Return the lines of a node's log that show a bug."""

@@ -24,6 +24,7 @@ from timeball.cluster.api.endpoints import (
     claims,
     cluster,
     dead_letters,
+    declarations,
     erasures,
     events,
     executions,
@@ -49,16 +50,11 @@ from timeball.cluster.api.endpoints import (
     workers,
     workflows,
 )
-from timeball.cluster.api.endpoints.declarations import check as declarations_check
-from timeball.cluster.api.endpoints.declarations import queues as declared_queues
-from timeball.cluster.api.endpoints.declarations import schedules as declarations
-from timeball.cluster.api.endpoints.declarations import tasks as declared_tasks
 from timeball.cluster.api.endpoints.durable import (
     checkpoints,
     continuations,
-    deliveries,
     outside,
-    requests,
+    reads,
     streams,
 )
 from timeball.cluster.api.pipeline.router import Route
@@ -69,12 +65,9 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *jobs.endpoints,
     *job_updates.endpoints,
     *tasks.endpoints,
-    *declared_tasks.endpoints,
-    *declarations_check.endpoints,
     *triggers.endpoints,
     *schedules.endpoints,
     *task_schedules.endpoints,
-    *declarations.endpoints,
     *executions.endpoints,
     *actions.endpoints,
     *waits.endpoints,
@@ -89,14 +82,13 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *reports.endpoints,
     *checkpoints.endpoints,
     *outside.endpoints,
-    *deliveries.endpoints,
+    *reads.endpoints,
     *continuations.endpoints,
-    *requests.endpoints,
     *streams.endpoints,
     *workers.endpoints,
     *versions.endpoints,
     *queues.endpoints,
-    *declared_queues.endpoints,
+    *declarations.endpoints,
     *named_limits.endpoints,
     *tenants.endpoints,
     *events.endpoints,

@@ -12,17 +12,16 @@ from pathlib import Path
 
 import msgspec
 
-from timeball.client.messages.backup import ARCHIVE, BackupDecoder, BackupInfo
+from timeball.client.messages.backup import ARCHIVE, BackupInfo
 from timeball.cluster.archive import commands
 from timeball.cluster.archive.commands import Piece, StatisticsPage
 from timeball.cluster.archive.interface import Archive, ArchiveUnavailable
 from timeball.cluster.archive.rows import encode, end_of
 from timeball.cluster.archive.storage.engine import StorageEngine
-from timeball.cluster.backup.source import Readable
+from timeball.cluster.backup.source import Readable, read_frames
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.erasures import Erasure
 
-_READ_BYTES = 1024 * 1024
 _decode = msgspec.msgpack.Decoder(Piece | StatisticsPage).decode
 
 
@@ -88,9 +87,7 @@ def restore_archive(
         change(commands.Open(str(directory), policy))
         end = (info.index, state.log_time_ms)
         change(commands.Write(*end, *end, queues=queues))  # a gap, which the frames fill
-        decoder = BackupDecoder(on_frame=add)
-        while data := file.read(_READ_BYTES):
-            decoder.feed(data)
+        read_frames(file, add)
         # The restore has skipped ahead in the log, over entries that never existed.
         skipping = commands.Write(*end, state.applied_index, state.log_time_ms)
         # The frames were exported after every erasure in the state, so none has to be made again.

@@ -18,7 +18,7 @@ from contextlib import closing
 from pathlib import Path
 
 from timeball.client.messages.backup import BackupDecoder, BackupInfo
-from timeball.cluster.backup.source import Readable
+from timeball.cluster.backup.source import READ_BYTES, Readable
 from timeball.cluster.raft.errors import Misconfigured
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.storage.metadata import ORIGIN, Metadata, MetadataStore
@@ -45,7 +45,6 @@ MAX_LOG_INDEX = 2**53 // NUMBERED_PER_ENTRY
 """Beyond this index, ids and tokens would not be exact in JSON clients."""
 
 _TERM = 1
-_READ_BYTES = 1024 * 1024
 _HARMLESS_FILES = frozenset({"lost+found", "writing.tmp"})
 """What a new volume, or an interrupted restore, may leave in an otherwise empty directory."""
 
@@ -68,7 +67,7 @@ def load_backup(
     loading = state.loading()
     invalid: Exception | None = None
     try:
-        while data := file.read(_READ_BYTES):
+        while data := file.read(READ_BYTES):
             for chunk in decoder.feed(data):
                 # Read on after an invalid chunk: the checksum says whether damage is the cause.
                 invalid = invalid or _try(loading.add, chunk)

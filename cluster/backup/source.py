@@ -9,9 +9,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import IO, Protocol
 
+from timeball.client.messages.backup import BackupDecoder
 from timeball.client.store.backends import PAGE_KEYS
 from timeball.client.store.objects import BucketObject, find_object
 
+READ_BYTES = 1024 * 1024
 _NAMES_SHOWN = 5
 
 
@@ -20,6 +22,13 @@ class Readable(Protocol):
 
     def read(self, size: int, /) -> bytes:
         """Return the next bytes, about `size` of them; none at the end. Raises OSError."""
+
+
+def read_frames(file: Readable, on_frame: Callable[[bytes, bytes], None]) -> None:
+    """Call `on_frame` with the kind and data of each frame. Raises ValueError at any damage."""
+    decoder = BackupDecoder(on_frame)
+    while data := file.read(READ_BYTES):
+        decoder.feed(data)
 
 
 class BackupSource:

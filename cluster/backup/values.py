@@ -10,13 +10,12 @@ from collections.abc import Sequence
 
 import msgspec
 
-from timeball.client.messages.backup import OBJECT, STORE, BackupDecoder, BackupStore
+from timeball.client.messages.backup import OBJECT, STORE, BackupStore
 from timeball.client.store.backends import Backend
 from timeball.client.store.backup_values import ObjectPart, References, local_store
 from timeball.client.store.objects import Store
-from timeball.cluster.backup.source import Readable
+from timeball.cluster.backup.source import Readable, read_frames
 
-_READ_BYTES = 1024 * 1024
 _PUT_LIMIT_S = 1_800
 
 
@@ -73,9 +72,7 @@ class BackedUpValues:
 
 def restore_values(file: Readable, targets: Sequence[Store]) -> None:
     """Write the objects of a verified backup that its `targets` lack. Raises OSError."""
-    decoder = BackupDecoder(on_frame=_Writer([target.backend for target in targets]).add)
-    while data := file.read(_READ_BYTES):
-        decoder.feed(data)
+    read_frames(file, _Writer([target.backend for target in targets]).add)
 
 
 class _Writer:

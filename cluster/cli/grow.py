@@ -16,7 +16,7 @@ from timeball._system.processes import quote
 from timeball.client.runtime.directory_layout import BACKUPS, DATA, SETTINGS
 from timeball.cluster.backup.own_copies import GROWN_FROM
 from timeball.cluster.backup.restore import data_files, require_empty
-from timeball.cluster.cli.node_choice import choose_directory
+from timeball.cluster.cli.node_choice import choose_directory, config_option
 from timeball.cluster.cli.ownership import keeping_owner
 from timeball.cluster.config import ConfigError, Settings, load_settings
 from timeball.cluster.config.directory import given_settings
@@ -31,8 +31,8 @@ from timeball.cluster.directory.stopped import (
 )
 from timeball.cluster.raft.errors import Misconfigured
 from timeball.cluster.raft.storage.filesystem import RealDisk
-from timeball.cluster.raft.storage.metadata import FILE, Metadata, MetadataStore, cluster_id
-from timeball.cluster.server.command_errors import CommandFailed, reporting_errors
+from timeball.cluster.raft.storage.metadata import FILE, Metadata, MetadataStore
+from timeball.cluster.server.command_errors import CommandFailed, reporting_errors, warn
 from timeball.cluster.server.exit_codes import EXIT_CONFIG, EXIT_DAMAGED
 
 _NOT_EMPTY = "if a node was started there by mistake, stop it and move that directory away"
@@ -40,13 +40,8 @@ _NOT_EMPTY = "if a node was started there by mistake, stop it and move that dire
 
 @click.command()
 @click.argument("url", metavar="dir:PATH")
-@click.option(
-    "--config",
-    required=True,
-    type=click.Path(path_type=Path),
-    envvar="TIMEBALL_CONFIG",
-    show_envvar=True,
-    help="The cluster's configuration file, from `timeball init --node a=HOST`.",
+@config_option(
+    required=True, help="The cluster's configuration file, from `timeball init --node a=HOST`."
 )
 @reporting_errors()
 def grow(url: str, config: Path) -> None:
@@ -122,9 +117,8 @@ def _read_metadata(data: Path) -> Metadata:
 
 
 def _check_cluster(settings: Settings, metadata: Metadata) -> None:
-    names = [node.name for node in settings.nodes]
     # A node refuses the data of another cluster, and by then the directory would be retired.
-    if (settings.cluster_id or cluster_id(settings.name, names)) != metadata.cluster_id:
+    if settings.own_cluster_id() != metadata.cluster_id:
         detail = (
             f"a directory becomes the only node, {DATA}, of the cluster 'timeball'; write the file "
             f"with `timeball init DIR --node {DATA}=HOST`, and add the other nodes later"
@@ -182,8 +176,7 @@ def _warn_of_settings(directory: Path, settings: Settings) -> None:
         if getattr(getattr(settings, table), key, value) != value
     ]
     if lacking:
-        click.echo(
-            f"Warning: {directory / SETTINGS} sets {', '.join(lacking)}. To keep that, copy it to "
-            f"{settings.path} before you start the node.",
-            err=True,
+        warn(
+            f"{directory / SETTINGS} sets {', '.join(lacking)}. To keep that, copy it to "
+            f"{settings.path} before you start the node."
         )

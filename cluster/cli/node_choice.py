@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 from pathlib import Path
 
 import click
@@ -13,6 +14,18 @@ from timeball.client.runtime.directory_layout import SCHEME, is_directory, parse
 from timeball.cluster.config import ConfigError, Settings, load_settings
 from timeball.cluster.config.single_node import DATA_DIR, NODE, single_node_settings
 from timeball.cluster.health.member_list import JoinMarker
+
+config_option = partial(
+    click.option,
+    "--config",
+    type=click.Path(path_type=Path),
+    envvar="TIMEBALL_CONFIG",
+    show_envvar=True,
+)
+node_option = partial(click.option, "--node", "name", envvar="TIMEBALL_NODE", show_envvar=True)
+generation_option = partial(
+    click.option, "--generation", type=click.IntRange(min=1), default=1, show_default=True
+)
 
 
 def choose_node(config: Path | None, name: str | None) -> tuple[Settings, str]:

@@ -15,7 +15,7 @@ from click.core import ParameterSource
 
 from timeball.client.messages.backup import BackupInfo
 from timeball.client.runtime.directory_layout import DATA, is_directory
-from timeball.client.store.objects import Store
+from timeball.client.store.objects import STORE_VARIABLE, Store, configured_store, open_store
 from timeball.cluster.archive.commands import RetentionPolicy
 from timeball.cluster.archive.interface import DIRECTORY, ArchiveUnavailable
 from timeball.cluster.backup.archive import restore_archive
@@ -29,14 +29,15 @@ from timeball.cluster.backup.restore import (
     write_data_directory,
 )
 from timeball.cluster.backup.source import BackupSource
-from timeball.cluster.backup.values import BackedUpValues
-from timeball.cluster.cli.node_choice import choose_directory, choose_node
-from timeball.cluster.cli.ownership import keeping_owner
-from timeball.cluster.cli.restore_values import (
-    choose_stores,
-    put_values_back,
-    warn_of_lacking_values,
+from timeball.cluster.backup.values import BackedUpValues, NoStore, restore_values
+from timeball.cluster.cli.node_choice import (
+    choose_directory,
+    choose_node,
+    config_option,
+    generation_option,
+    node_option,
 )
+from timeball.cluster.cli.ownership import keeping_owner
 from timeball.cluster.config import Settings
 from timeball.cluster.config.directory import directory_settings
 from timeball.cluster.config.single_node import DATA_DIR
@@ -52,29 +53,16 @@ from timeball.cluster.directory.stopped import (
 from timeball.cluster.maintenance.log_time import MAX_AHEAD_MS
 from timeball.cluster.raft.errors import Corrupted
 from timeball.cluster.raft.storage.filesystem import RealDisk
-from timeball.cluster.raft.storage.metadata import cluster_id
 from timeball.cluster.runtime.timers import wall_clock_ms
-from timeball.cluster.server.command_errors import CommandFailed, reporting_errors
+from timeball.cluster.server.command_errors import CommandFailed, reporting_errors, warn
 from timeball.cluster.server.exit_codes import EXIT_DAMAGED
 from timeball.cluster.state.machine import StateMachine
 
 
 @click.command()
 @click.argument("file")
-@click.option(
-    "--config",
-    type=click.Path(path_type=Path),
-    envvar="TIMEBALL_CONFIG",
-    show_envvar=True,
-    help="Configuration file of the new cluster.",
-)
-@click.option(
-    "--node",
-    "name",
-    envvar="TIMEBALL_NODE",
-    show_envvar=True,
-    help="Name of the node whose data directory to fill.",
-)
+@config_option(help="Configuration file of the new cluster.")
+@node_option(help="Name of the node whose data directory to fill.")
 @click.option(
     "--into",
     "url",
@@ -87,11 +75,7 @@ from timeball.cluster.state.machine import StateMachine
     help="Restore a directory that has jobs. This waits until its programs have stopped, keeps the "
     "old data under backups/, and raises --generation as that data needs.",
 )
-@click.option(
-    "--generation",
-    type=click.IntRange(min=1),
-    default=1,
-    show_default=True,
+@generation_option(
     help="Use 2 if a cluster restored from this backup, or from another backup of the same "
     "cluster, has already run jobs; 3 the next time, and so on. This keeps job ids and fencing "
     "tokens rising. Use the same value on every node.",
@@ -145,7 +129,7 @@ def restore(
             click.echo(f"{source.name} is intact: {_describe(_load(source)[0])}")
         else:
             settings, name = _choose_target(config, name, url)
-            stores = choose_stores(store_settings) if values else None
+            stores = _choose_stores(store_settings) if values else None
             (_replace if replace else _restore)(source, settings, name, generation, stores)
     except BadBackup as error:
         raise CommandFailed(
@@ -228,7 +212,7 @@ def _write(
 ) -> None:
     released = fence_old_cluster(state, generation)
     names = [node.name for node in settings.nodes]
-    identity = settings.cluster_id or cluster_id(settings.name, names)
+    identity = settings.own_cluster_id()
     origin = write_data_directory(
         disk=RealDisk(), directory=data, state=state, cluster_id=identity, node=name
     )
@@ -241,9 +225,7 @@ def _write(
             state,
             "the backup has no archive" if settings.archive.enabled else "archive.enabled is false",
         )
-    _warn(settings, state)
-    _warn_of_new_keys(info, state)
-    _warn_of_removed_nodes(settings, info)
+    _warn_before_start(settings, info, state)
     if not settings.node(name).directory_url:
         click.echo(f"The cluster starts once all of {', '.join(names)} are restored and running.")
 
@@ -270,11 +252,10 @@ def _restore_archive(
 def _warn_if_grown(directory: Path) -> None:
     with suppress(Corrupted):  # any other file is simply replaced
         if grown := read_grown(directory):
-            click.echo(
-                f"Warning: this directory has grown to a cluster, with its data in "
+            warn(
+                f"this directory has grown to a cluster, with its data in "
                 f"{grown.moved_to}. The restored jobs and schedules will run a second time here. "
-                "Stop that cluster for good before a program uses this directory.",
-                err=True,
+                "Stop that cluster for good before a program uses this directory."
             )
 
 
@@ -282,55 +263,42 @@ def _warn_of_dead_letters(state: StateMachine, reason: str) -> None:
     counters = state.counters
     # Dead letters beyond those in memory exist only in the archive, unless they have expired.
     if left := counters.died - counters.replayed - counters.purged - len(state.dead):
-        click.echo(
-            f"Warning: up to {left:,} dead letters that had left memory were not restored, "
-            f"because {reason}.",
-            err=True,
+        warn(
+            f"up to {left:,} dead letters that had left memory were not restored, because {reason}."
         )
 
 
-def _warn_of_new_keys(info: BackupInfo, state: StateMachine) -> None:
-    """A job's key derives from its id, and any unfinished job may go on to create others."""
-    if state.list_unfinished((0, 0), sys.maxsize, limit=info.jobs).items:
-        click.echo(
-            "Warning: a child, workflow step or other job that was created after the backup, and "
-            "is now created again, gets a new `run.idempotency_key`. So that key does not keep it "
-            "from repeating its effect. To check such jobs first, stop the workers before you "
-            "start the nodes.",
-            err=True,
-        )
-
-
-def _warn_of_removed_nodes(settings: Settings, info: BackupInfo) -> None:
-    if info.removed and settings.tls is not None:
-        click.echo(
-            "Warning: the old cluster refused the certificates of removed nodes "
-            f"({', '.join(info.removed)}), but the restored one does not. If it has the same CA "
-            "and those keys may still exist, rotate the CA (`timeball cert add-ca`).",
-            err=True,
-        )
-
-
-def _warn(settings: Settings, state: StateMachine) -> None:
-    """Report what would keep the restored jobs from running."""
+def _warn_before_start(settings: Settings, info: BackupInfo, state: StateMachine) -> None:
+    """Report what would keep the restored jobs from running, or do harm when they run."""
     ahead_ms = state.log_time_ms - wall_clock_ms()
     if ahead_ms > MAX_AHEAD_MS:
-        click.echo(
-            f"Warning: the backup's log time is {ahead_ms // 1000} s ahead of this machine's "
-            "clock. Correct the clock, or run `timeball cluster repair-time` after the start.",
-            err=True,
+        warn(
+            f"the backup's log time is {ahead_ms // 1000} s ahead of this machine's "
+            "clock. Correct the clock, or run `timeball cluster repair-time` after the start."
         )
     if state.cluster_paused_ms:
-        click.echo(
-            "Warning: the cluster was paused when this backup was taken, and stays paused. Run "
-            "`timeball cluster resume` after the start.",
-            err=True,
+        warn(
+            "the cluster was paused when this backup was taken, and stays paused. Run "
+            "`timeball cluster resume` after the start."
         )
     if settings.queues is not None and (unserved := state.queues.keys() - set(settings.queues)):
-        click.echo(
-            f"Warning: the backup has jobs in queues that `queues` in {settings.path} does not "
-            f"list, such as {min(unserved)!r}. Workers cannot claim them until you add them.",
-            err=True,
+        warn(
+            f"the backup has jobs in queues that `queues` in {settings.path} does not "
+            f"list, such as {min(unserved)!r}. Workers cannot claim them until you add them."
+        )
+    # A job's key derives from its id, and any unfinished job may go on to create others.
+    if state.list_unfinished((0, 0), sys.maxsize, limit=info.jobs).items:
+        warn(
+            "a child, workflow step or other job that was created after the backup, and "
+            "is now created again, gets a new `run.idempotency_key`. So that key does not keep it "
+            "from repeating its effect. To check such jobs first, stop the workers before you "
+            "start the nodes."
+        )
+    if info.removed and settings.tls is not None:
+        warn(
+            "the old cluster refused the certificates of removed nodes "
+            f"({', '.join(info.removed)}), but the restored one does not. If it has the same CA "
+            "and those keys may still exist, rotate the CA (`timeball cert add-ca`)."
         )
 
 
@@ -342,7 +310,7 @@ def _load_with_values(
     source.prepare_rereading(directory)
     info, state, values = _load(source)
     if stores is not None:
-        put_values_back(source, values, stores)
+        _put_values_back(source, values, stores)
     return info, state
 
 
@@ -359,10 +327,53 @@ def _load(source: BackupSource) -> tuple[BackupInfo, StateMachine, BackedUpValue
     finally:
         if collecting:
             gc.enable()
-    warn_of_lacking_values(values)
+    _warn_of_lacking_values(values)
     return info, state, values
 
 
 def _describe(info: BackupInfo) -> str:
     taken = datetime.fromtimestamp(info.created_ms // 1000, UTC).isoformat()
     return f"{info.jobs:,} jobs of cluster {info.cluster!r} as of {taken} (log index {info.index})"
+
+
+def _choose_stores(settings: tuple[str, ...]) -> list[Store]:
+    """Return the stores of `--store`, or else that of the environment."""
+    try:
+        if settings:
+            return [open_store(setting) for setting in settings]
+        return list(filter(None, [configured_store()]))
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+
+
+def _put_values_back(source: BackupSource, values: BackedUpValues, given: list[Store]) -> None:
+    """Write the values of a verified backup. This comes first, so a failure can be retried."""
+    if not values.stores:
+        return
+    try:
+        targets = values.targets(given)
+        with ExitStack() as owners:
+            for target in targets:
+                # Root must not leave objects in a directory that its workers cannot read.
+                if (path := Path(target.name.removeprefix("file://"))).is_dir():
+                    owners.enter_context(keeping_owner(path, advises=False))
+            restore_values(source.reread(), targets)
+    except NoStore as error:
+        raise click.UsageError(
+            f"the backup has large values from the store {error}. Name the new cluster's store "
+            f"with --store or {STORE_VARIABLE}, or pass --no-values if they are already there"
+        ) from None
+    except OSError as error:
+        detail = f"no jobs were restored, because their large values cannot be: {error}"
+        raise CommandFailed(detail, EXIT_DAMAGED) from error
+    names = ", ".join(target.name for target in targets)
+    click.echo(f"large values: {values.held:,}, in {names}")
+
+
+def _warn_of_lacking_values(values: BackedUpValues) -> None:
+    """Report the references of a backup of an earlier release, or of one with --no-values."""
+    if values.lacking:
+        warn(
+            f"the backup refers to {values.lacking:,} large values that it does not "
+            "contain. A job whose value is no longer in its store fails with StoredValueLost."
+        )

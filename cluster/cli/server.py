@@ -38,7 +38,13 @@ from timeball.cluster.cli.dev_config import (
     prepare_config,
     urls_at,
 )
-from timeball.cluster.cli.node_choice import choose_node, load_node_settings
+from timeball.cluster.cli.node_choice import (
+    choose_node,
+    config_option,
+    generation_option,
+    load_node_settings,
+    node_option,
+)
 from timeball.cluster.cli.ownership import chown_command, keeping_owner
 from timeball.cluster.cli.recover_damaged import recover_damaged
 from timeball.cluster.config import DEVELOPMENT_STORE, Settings
@@ -51,13 +57,13 @@ from timeball.cluster.monitoring.connectivity import ConnectivityMonitor
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Corrupted, Removed
 from timeball.cluster.raft.storage.filesystem import RealDisk
-from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, MetadataStore, cluster_id
+from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, MetadataStore
 from timeball.cluster.raft.storage.recovery import recover_from_survivor
 from timeball.cluster.runtime.advice import advise_for_server, recovery_advice
 from timeball.cluster.runtime.resources import MIB, configure_malloc, plan_memory
 from timeball.cluster.runtime.timerfd import best_timers
 from timeball.cluster.runtime.timers import Timers, wall_clock_ms
-from timeball.cluster.server.command_errors import CommandFailed, reporting_errors
+from timeball.cluster.server.command_errors import CommandFailed, reporting_errors, warn
 from timeball.cluster.server.exit_codes import EXIT_CONFIG, EXIT_DAMAGED, EXIT_REMOVED
 from timeball.cluster.server.node import Node
 
@@ -65,20 +71,8 @@ _log = logging.getLogger("timeball")
 
 
 @click.command()
-@click.option(
-    "--config",
-    type=click.Path(path_type=Path),
-    envvar="TIMEBALL_CONFIG",
-    show_envvar=True,
-    help="Cluster configuration file (example: configs/three-nodes.toml).",
-)
-@click.option(
-    "--node",
-    "name",
-    envvar="TIMEBALL_NODE",
-    show_envvar=True,
-    help="Name of the node to run.",
-)
+@config_option(help="Cluster configuration file (example: configs/three-nodes.toml).")
+@node_option(help="Name of the node to run.")
 @log_format_option
 @click.option("--lifeline", is_flag=True, hidden=True)  # for `dev`: stop when standard input ends
 @reporting_errors()
@@ -353,11 +347,7 @@ async def _watch_nodes(cluster: LocalCluster) -> None:
     is_flag=True,
     help="Confirm that writes missing from the survivor will be lost.",
 )
-@click.option(
-    "--generation",
-    type=click.IntRange(min=1),
-    default=1,
-    show_default=True,
+@generation_option(
     help="Use 2 if a cluster that was restored from a backup has run jobs since this disk was last "
     "in use; 3 after two restores, and so on. This keeps job ids and fencing tokens rising.",
 )
@@ -421,7 +411,7 @@ def _rebuild_cluster(config: Path, survivor: str, force_new_cluster: bool, gener
             disk=RealDisk(),
             survivor=survivor,
             directories={name: settings.data_dir(name) for name in names},
-            cluster_id=settings.cluster_id or cluster_id(settings.name, names),
+            cluster_id=settings.own_cluster_id(),
             machine=recovery.state,
             settings=RaftSettings(cluster=settings.name),
             new_incarnation=lambda: rng.randrange(1, MAX_INCARNATION),
@@ -437,7 +427,7 @@ def _rebuild_cluster(config: Path, survivor: str, force_new_cluster: bool, gener
         try:
             recovery.continue_archive(settings.data_dir(survivor) / DIRECTORY, policy, last)
         except ArchiveUnavailable as error:
-            click.echo(f"Warning: the archive will lack its latest records: {error}", err=True)
+            warn(f"the archive will lack its latest records: {error}")
     click.echo(
         f"rebuilt the cluster from node {survivor}, up to log index {last}. Data directories:"
     )

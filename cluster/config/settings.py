@@ -11,6 +11,7 @@ import msgspec
 from timeball.cluster.config.address import Address
 from timeball.cluster.config.schema import Archive, Auth, ConfigError, LimitsSection, Process, Tls
 from timeball.cluster.raft.members import ClusterMember, Members
+from timeball.cluster.raft.storage.metadata import cluster_id
 
 UI_PATH = "/ui/"
 
@@ -127,6 +128,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         assert self.tls is not None
         paths = (self.tls.ca_file, self.tls.cert_file, self.tls.key_file)
         return TlsFiles(*(self.path.parent / path.replace("{node}", node) for path in paths))
+
+    def own_cluster_id(self) -> str:
+        """Return the id in the file, or else the one that a new cluster derives from the names."""
+        return self.cluster_id or cluster_id(self.name, [node.name for node in self.nodes])
 
     def members(self) -> Members:
         """Return the file's nodes as consensus describes members."""

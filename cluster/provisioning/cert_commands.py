@@ -12,9 +12,9 @@ from pathlib import Path
 import click
 
 from timeball.cluster.config import ConfigError, Settings, load_settings
-from timeball.cluster.provisioning.gitignore import ignore_secrets
 from timeball.cluster.provisioning.options import (
     extra_hosts,
+    ignore_secrets,
     reporting_file_errors,
     warn_if_exposed,
 )

@@ -17,8 +17,13 @@ from timeball._system.processes import export_command, quote
 from timeball.client.messages.key_secrets import generate_key, key_digest
 from timeball.cluster.config import Address, ConfigError, Settings, parse_settings
 from timeball.cluster.config.editing import node_table, quoted
-from timeball.cluster.provisioning.gitignore import ignore_secrets
-from timeball.cluster.provisioning.options import extra_hosts, parse_host, warn_if_exposed
+from timeball.cluster.provisioning.options import (
+    extra_hosts,
+    ignore_secrets,
+    parse_host,
+    warn_if_exposed,
+)
+from timeball.cluster.server.command_errors import warn
 from timeball.cluster.tls.authority import File, certificate_files
 from timeball.cluster.tls.pem import PRIVATE_MODE, PUBLIC_MODE
 
@@ -129,7 +134,7 @@ def init(
     click.echo(_next_steps(settings))
     warn_if_exposed(settings.path.with_name(ADMIN_KEY_FILE))
     for warning in settings.warnings:
-        click.echo(f"Warning: {warning}", err=True)
+        warn(warning)
 
 
 def _next_steps(settings: Settings) -> str:

@@ -21,6 +21,7 @@ from timeball.cluster.config.address import parse_address
 from timeball.cluster.config.editing import Addresses, with_members
 from timeball.cluster.config.environment import REFERENCE
 from timeball.cluster.provisioning.options import parse_host, reporting_file_errors, warn_if_exposed
+from timeball.cluster.server.command_errors import warn
 from timeball.cluster.tls import pem
 from timeball.cluster.tls.authority import Authority, current_hosts, default_ca_key
 from timeball.cluster.tls.credentials import load_credentials
@@ -159,10 +160,9 @@ def _provide_certificate(
     if problem is None and not renew:
         return
     if problem is None and not key_file.exists():
-        click.echo(
-            f"Warning: an earlier node {node} was removed, so the other nodes refuse "
-            f"{files.cert_file} unless its validity began after that.",
-            err=True,
+        warn(
+            f"an earlier node {node} was removed, so the other nodes refuse "
+            f"{files.cert_file} unless its validity began after that."
         )
         return
     if not key_file.exists():

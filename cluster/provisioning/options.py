@@ -1,9 +1,10 @@
-"""Options and error handling that the commands of this package share."""
+"""What the commands of this package share: options, error handling, and the protection of keys."""
 
 from __future__ import annotations
 
 import contextlib
 import ipaddress
+import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,14 +12,15 @@ from pathlib import Path
 import click
 
 from timeball._system import users
-from timeball.cluster.config import ConfigError
-from timeball.cluster.server.command_errors import CommandFailed
+from timeball.cluster.config import ConfigError, Settings
+from timeball.cluster.server.command_errors import CommandFailed, warn
 from timeball.cluster.server.exit_codes import EXIT_CONFIG
 from timeball.cluster.tls.pem import CertificateError
 
 # A name has at most 253 characters. Its last label is no number, so a mistyped IP address does not
 # pass. Certificates hold only ASCII names.
 _DNS_NAME = re.compile(r"(?!.{254})([\w-]{1,63}\.)*(?!\d+\.?\Z)[\w-]{1,63}\.?", re.ASCII)
+_HEADING = b"# Timeball's private keys and data"
 
 
 @contextlib.contextmanager
@@ -68,4 +70,26 @@ def warn_if_exposed(key_file: Path) -> None:
     """Warn if other users can read a key that was just written."""
     # The mode does not settle it: Windows ignores it, and a replaced file keeps its old one.
     if warning := users.exposure_warning(key_file):
-        click.echo(f"Warning: {warning}", err=True)
+        warn(warning)
+
+
+def ignore_secrets(settings: Settings) -> None:
+    """List the private keys and the data in the configuration's `.gitignore`. Raises OSError."""
+    path = settings.path.with_name(".gitignore")
+    present = path.read_bytes() if path.exists() else b""
+    patterns = ["*.key", "*.key.old", "*.join", *_data_patterns(settings)]
+    missing = [each for each in map(os.fsencode, patterns) if each not in present.splitlines()]
+    if missing:
+        with path.open("ab") as file:
+            if present:  # the user's own last line may lack its end
+                file.write(b"\n")
+            file.writelines(line + b"\n" for line in (_HEADING, *missing))
+
+
+def _data_patterns(settings: Settings) -> list[str]:
+    template = Path(os.path.normpath(settings.process.data_dir))
+    if template.is_absolute() or template.parts[:1] in ((), ("..",)):
+        return []
+    # A wildcard also covers nodes that are added later, but at the top it would cover everything.
+    names = [node.name for node in settings.nodes] if template.parts[0] == "{node}" else ["*"]
+    return [f"/{template.as_posix().replace('{node}', name)}/" for name in names]

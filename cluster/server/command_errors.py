@@ -1,4 +1,4 @@
-"""The errors that end a command of the server, each with its exit code."""
+"""The warnings of the server's commands, and the errors that end them, each with its exit code."""
 
 from __future__ import annotations
 
@@ -31,3 +31,8 @@ def reporting_errors() -> Iterator[None]:
         raise CommandFailed(str(error), EXIT_DAMAGED) from error
     except Halted as error:
         raise CommandFailed(str(error), EXIT_HALTED) from error
+
+
+def warn(text: object) -> None:
+    """Print a warning on standard error."""
+    click.echo(f"Warning: {text}", err=True)

@@ -9,7 +9,7 @@ from timeball.client.messages import VersionView
 from timeball.cluster.dispatch.worker_registry import WorkerRegistry
 from timeball.cluster.services.leftovers import ByVersion
 from timeball.cluster.services.node import Services
-from timeball.cluster.wire.ids import encode_execution_id
+from timeball.cluster.wire.ids import id_of
 
 _WORKERS_SHOWN = 100
 _RUNS_SHOWN = 10
@@ -56,7 +56,7 @@ def versions_of(
                 queues=counts,
                 workers=_workers_of(registry, name, with_workers) if names_workers else [],
                 stuck={queue: n for queue, n in counts.items() if queue not in with_workers},
-                examples=[encode_execution_id(str(x.job.id), x.nominal_ms) for x in examples],
+                examples=[id_of(x) for x in examples],
             )
         )
     return views

@@ -11,7 +11,7 @@ from timeball.cluster.maintenance.log_time import format_duration
 from timeball.cluster.runtime.advice import advice
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.model.records import Execution
-from timeball.cluster.wire.ids import encode_execution_id
+from timeball.cluster.wire.ids import id_of
 
 _OF_MEMORY = (Cause.QUEUE_FULL, Cause.FULL_QUEUE_STALLED, Cause.LIMIT_FULL)
 
@@ -58,5 +58,5 @@ def reason_of_execution(call: ScopedCall, execution: Execution) -> WaitReason | 
     view = reason_view(call, found[1])
     if worst is execution:
         return view
-    other = encode_execution_id(str(worst.job.id), worst.nominal_ms)
+    other = id_of(worst)
     return replace(view, text=f"It waits for {other} in queue {worst.job.queue}. {view.text}")

@@ -33,7 +33,7 @@ from timeball.cluster.state.model.timetables import outcome_of, owed_immediate_m
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
-from timeball.cluster.wire.ids import api_names, encode_execution_id, execution_state
+from timeball.cluster.wire.ids import api_names, execution_state, id_of
 from timeball.cluster.wire.timestamps import render_timestamp
 
 _FATE_NAMES = api_names(OutcomeKind, messages.FateName)
@@ -150,7 +150,7 @@ def outcome_view(fate: OccurrenceOutcome) -> messages.FateView:
 def execution_outcome_view(caller: Caller, execution: Execution, now_ms: int) -> messages.FateView:
     """Render the outcome of a time that has an execution."""
     nominal_at = render_timestamp(execution.nominal_ms)
-    identity = encode_execution_id(str(execution.job.id), execution.nominal_ms)
+    identity = id_of(execution)
     state = execution_state(execution)
     fate = _REQUESTED.get(origin_of(execution))
     reason = execution.reason

@@ -38,7 +38,7 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.model.workflows import Workflow, WorkflowState, workflow_id_of
 from timeball.cluster.state.schema.notifications import NOTIFICATION_TAG
-from timeball.cluster.wire.ids import encode_execution_id, encode_workflow_id, execution_state
+from timeball.cluster.wire.ids import encode_workflow_id, execution_state, id_of
 
 _PAGE: Final = 250
 _NOTIFICATIONS: Final = ""
@@ -77,7 +77,7 @@ class Plan:
     async def add_execution(self, record: Record) -> None:
         """Add a match with its relatives."""
         execution = record.execution
-        if _id_of(execution) in self._ids:
+        if id_of(execution) in self._ids:
             return
         if not execution.finished_ms:
             self._keep(execution)
@@ -274,7 +274,7 @@ class Plan:
 
     def _add(self, execution: Execution) -> None:
         job = execution.job
-        text = _id_of(execution)
+        text = id_of(execution)
         self._ids[text] = None
         if job.recurrence is None:
             self._one_shots.add(str(job.id))
@@ -321,7 +321,7 @@ def _described(record: Execution | Job | Workflow) -> NotErased:
         job.timetable_ended or record.token or record.finished_ms
     ):
         state = "suspended" if record.suspended else execution_state(record)
-        return NotErased(id=_id_of(record), kind="job", state=state, name=job.options.task)
+        return NotErased(id=id_of(record), kind="job", state=state, name=job.options.task)
     assert job.recurrence is not None
     if job.timetable_ended:
         state = "ended"
@@ -331,7 +331,3 @@ def _described(record: Execution | Job | Workflow) -> NotErased:
         state = "active"
     name = job.recurrence.name or job.options.task
     return NotErased(id=str(job.id), kind="schedule", state=state, name=name)
-
-
-def _id_of(execution: Execution) -> str:
-    return encode_execution_id(str(execution.job.id), execution.nominal_ms)

@@ -176,7 +176,7 @@ RULES = (
     Mutant(
         "dry-replay-reads-hidden-children",
         "A reader gets no delivery that has a child outside its queues.",
-        "cluster/api/endpoints/durable/deliveries.py::get_delivery",
+        "cluster/api/endpoints/durable/reads.py::get_delivery",
         "hides_outcomes(call, execution.table)",
         "False",
         ["test_run_with_a_child_that_the_key_may_not_see_is_unchecked"],
@@ -395,7 +395,7 @@ RULES = (
     Mutant(
         "any-key-reads-a-copied-reply",
         "A copy is read only with access to the asked queue.",
-        "cluster/api/endpoints/durable/requests.py::_copied_outcome",
+        "cluster/api/endpoints/durable/outside.py::_copied_outcome",
         " if call.may_use(one.queue)",
         "",
         ["test_copy_of_a_reply_is_read_only_with_access_to_the_asked_queue"],

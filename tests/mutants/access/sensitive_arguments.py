@@ -102,7 +102,7 @@ RULES = (
     Mutant(
         "dry-replay-reads-without-audit",
         "The audit log records who reads a delivery with sensitive arguments.",
-        "cluster/api/endpoints/durable/deliveries.py::get_delivery",
+        "cluster/api/endpoints/durable/reads.py::get_delivery",
         "has_secrets(payload)",
         "False",
         ["test_check_gets_sensitive_arguments_only_on_request_and_is_audited"],

@@ -40,7 +40,7 @@ def parse_acquire(
     services = call.services
     identity = call.identity(item.execution_id)
     execution = services.state.execution(*identity)
-    known = _stored(call, item)
+    known = stored_checkpoint(call, item)
     # A worker's own checkpoints start with "$". Each later lease has to acquire those again.
     renews = item.name.startswith(OWN_PREFIX)
     # Work that was accepted waits if its limit is lowered, as a job does.
@@ -78,7 +78,7 @@ def acquire_result(
 ) -> Written | InvalidRequest:
     """Add the checkpoint to the result of a settlement, and the next poll to that of a wait."""
     if item.settle and written.status in (WriteStatus.STORED, WriteStatus.DUPLICATE):
-        known = _stored(call, item)
+        known = stored_checkpoint(call, item)
         return Written(WriteStatus.FINISHED if known is None else WriteStatus.DUPLICATE, known)
     if item.settle and written.status in (WriteStatus.INVALID, WriteStatus.OTHER_KIND):
         return InvalidRequest.at("settle", "needs a sleep that is done, and has taken these limits")
@@ -86,7 +86,8 @@ def acquire_result(
     return replace(written, remaining_ms=_POLL_MS) if waits else written
 
 
-def _stored(call: ApiCall, item: messages.CheckpointWrite) -> Checkpoint | None:
-    execution = call.services.state.execution(*call.identity(item.execution_id))
+def stored_checkpoint(call: ApiCall, item: messages.CheckpointWrite) -> Checkpoint | None:
+    """Return the checkpoint that a write names, if its execution has it already."""
+    execution = call.execution(item.execution_id)
     table = None if execution is None else execution.table
     return None if table is None else table.checkpoints.get(item.name)

@@ -1,1 +1,0 @@
-"""Endpoints by which code and files declare schedules, queues, named limits and tasks."""
