@@ -48,7 +48,6 @@ class Report(msgspec.Struct):
 
     @property
     def violations(self) -> list[str]:
-        """The guarantees that the run violated."""
         checks = {
             "a good item is dead": not self.wrongly_dead,
             "a bad item is not dead": self.dead - self.wrongly_dead == self.bad,

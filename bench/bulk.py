@@ -58,7 +58,6 @@ class Report(msgspec.Struct):
 
     @property
     def violations(self) -> list[str]:
-        """The guarantees that the run violated."""
         counts = {self.previewed, self.changed, self.cancelled, *self.archived}
         checks = {
             f"the counts are {sorted(counts)}, not {self.jobs}": counts == {self.jobs},

@@ -49,7 +49,6 @@ class Report(msgspec.Struct):
 
     @property
     def violations(self) -> list[str]:
-        """The guarantees that the run violated."""
         dead = dead_among(self.jobs)
         found = []
         for name, node in self.nodes.items():

@@ -46,7 +46,6 @@ class Report(msgspec.Struct):
 
     @property
     def violations(self) -> list[str]:
-        """The guarantees that the run violated."""
         checks = {
             "the API responded with 429": not self.refused,
             f"less than {MIN_USED:.0%} of the rate was used": self.used >= MIN_USED,
@@ -64,7 +63,6 @@ class MockApi:
         self.shortest_window_s = 2.0
 
     async def respond(self, request: web.Request) -> web.Response:
-        """Serve one request."""
         now_s = time.monotonic()
         customer = request.match_info["customer"]
         windows = [(self.accepted[customer], PER_CUSTOMER), (self.accepted[""], TOTAL)]

@@ -57,12 +57,10 @@ class Ratio(NamedTuple):
 
     @property
     def ratios(self) -> list[float]:
-        """The ratio in each round."""
         return [one / base for one, base in zip(self.measured_ms, self.baseline_ms, strict=True)]
 
     @property
     def holds(self) -> bool:
-        """Whether the median ratio is within the limit."""
         return median(self.ratios) <= self.limit
 
 

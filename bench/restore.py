@@ -44,7 +44,6 @@ class Report(msgspec.Struct):
 
     @property
     def violations(self) -> list[str]:
-        """The guarantees that the run violated."""
         checks = {
             "jobs are missing after the restore": self.missing_jobs == 0,
             "fencing tokens did not rise": self.first_new_token > self.last_old_token,

@@ -66,7 +66,6 @@ class HaProxy:
             self._running_process().send_signal(signal.SIGUSR2)
 
     async def close(self) -> None:
-        """Stop it, if it runs."""
         if self._process is not None and self._process.returncode is None:
             self._process.terminate()
             await self._process.wait()

@@ -68,7 +68,6 @@ class ProxiedCluster(LocalCluster):
             self.config_of(name).write_bytes(self.config.read_bytes())
 
     def config_of(self, name: str) -> Path:
-        """The node's own configuration."""
         return self.config.with_name(f"{self.config.stem}-{name}.toml")
 
     async def start(self, on_delay: Callable[[str], None] | None = None) -> None:

@@ -106,7 +106,6 @@ class Proxy:
         await asyncio.gather(*self._connections, return_exceptions=True)
 
     def break_connections(self) -> None:
-        """Break every connection."""
         for connection in self._connections:
             connection.cancel()
 
@@ -209,7 +208,6 @@ class Links:
             await proxy.start()
 
     async def close(self) -> None:
-        """Stop every proxy."""
         await asyncio.gather(*(proxy.close() for _, _, proxy in self._proxies))
 
     def set_rule(self, directions: Iterable[tuple[str, str]], rule: Rule) -> None:
@@ -224,6 +222,5 @@ class Links:
                     proxy.break_connections()
 
     def clear(self) -> None:
-        """Remove all fault rules."""
         for direction in self._directions.values():
             direction.set_rule(CLEAR)

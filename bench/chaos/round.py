@@ -62,7 +62,6 @@ class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def violations(self) -> list[Violation]:
-        """The violations of all rules."""
         return [v for finding in self.findings.values() for v in finding.violations]
 
 
@@ -138,7 +137,6 @@ class Round(ABC):
         return result
 
     async def _sidecars(self, stop: asyncio.Event) -> list[Part]:
-        """Return one sidecar per node."""
         parts = []
         for name, url in self._cluster.client_urls_by_name.items():
             client = await self._runner.recording_client([url], timeout_ms=load.SIDECAR_TIMEOUT_MS)

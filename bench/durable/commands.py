@@ -46,7 +46,6 @@ class Speed(msgspec.Struct):
 
     @property
     def violations(self) -> list[str]:
-        """The guarantees that the run violated."""
         return [f"{self.early_sleeps} sleeps ended early"] if self.early_sleeps else []
 
 
@@ -59,7 +58,6 @@ class Length(msgspec.Struct):
 
     @property
     def violations(self) -> list[str]:
-        """The guarantees that the run violated."""
         return [f"the ratio exceeds {MAX_COST_RATIO}"] if self.ratio > MAX_COST_RATIO else []
 
 
@@ -219,7 +217,6 @@ class Sleepers(msgspec.Struct):
 
     @property
     def violations(self) -> list[str]:
-        """The guarantees that the run violated."""
         asleep = self.suspended == self.executions and not self.busy_slots
         return [] if asleep else ["not all executions sleep without a slot"]
 

@@ -39,7 +39,6 @@ class Filled(msgspec.Struct, frozen=True):
 
     @property
     def violations(self) -> list[str]:
-        """Return one line for each violation."""
         found = [f"{self.lost} acknowledged jobs or results were lost"] if self.lost else []
         # Another limit could refuse first, and the run would then not have tested the budget.
         if "memory budget" not in self.refusal:

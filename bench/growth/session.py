@@ -104,7 +104,6 @@ class Session:
         return held
 
     async def complete(self, held: Sequence[Json]) -> None:
-        """Report success."""
         for start in range(0, len(held), MAX_BATCH):
             await self.report("complete", held[start : start + MAX_BATCH])
 

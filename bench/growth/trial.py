@@ -74,7 +74,6 @@ class Growth(msgspec.Struct, frozen=True):
 
     @property
     def violations(self) -> list[str]:
-        """Return one line for each violation."""
         limit = MAX_BYTE_RATIO if self.dimension in BYTE_DIMENSIONS else MAX_RATIO
         known = DIMENSIONS.get(self.dimension)
         cpu_limit = (known.max_cpu_ratio if known else None) or limit
@@ -103,7 +102,6 @@ class _Probe:
         self.peak_mb = 0.0
 
     def usage(self) -> Usage:
-        """Return the total usage of all nodes."""
         cpu_s = rss_mb = 0.0
         for name in self._cluster.names:
             usage = read_usage(self._cluster.pid(name))

@@ -192,7 +192,6 @@ class RecordingClient(Client):
         return results
 
     def record_start(self, context: ExecutionContext | messages.Delivery, label: str = "") -> None:
-        """Record that a handler has started."""
         self.recorder.record(
             HandlerStarted(execution_id=context.execution_id, token=context.token, label=label)
         )

@@ -55,7 +55,6 @@ class Runner(AsyncExitStack):
         return await self.enter_async_context(LocalCluster.in_directory(self.directory, **options))
 
     async def client(self, urls: Sequence[str], **options: Any) -> Client:
-        """Open a client."""
         return await self.enter_async_context(Client(urls, **options))
 
     @cached_property
@@ -64,11 +63,9 @@ class Runner(AsyncExitStack):
         return self.enter_context(Recorder(self.directory / f"client{HISTORY_SUFFIX}", "client"))
 
     async def recording_client(self, urls: Sequence[str], **options: Any) -> RecordingClient:
-        """Open a client that records its calls."""
         return await self.enter_async_context(RecordingClient(urls, self.recorder, **options))
 
     async def nodes(self, cluster: LocalCluster, answer_ms: int = ANSWER_MS) -> Nodes:
-        """Open a client for each of a cluster's current nodes."""
         # Each node must report its own state at once, even if it is behind.
         options = {"timeout_ms": answer_ms, "read_your_writes": False}
         clients = {

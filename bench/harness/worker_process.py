@@ -43,7 +43,6 @@ class WorkerSetup(msgspec.Struct, frozen=True):
     """The version of its code, where a trial redeploys it."""
 
     def recorder(self) -> Recorder:
-        """Open the worker's history."""
         return Recorder(Path(self.directory, self.name + HISTORY_SUFFIX), self.name)
 
 
@@ -88,7 +87,6 @@ class WorkerProcess:
 
     @property
     def pid(self) -> int:
-        """The id of the process, once it is started."""
         assert self._process is not None
         return self._process.pid
 
@@ -105,7 +103,6 @@ class WorkerProcess:
         os.kill(self.pid, SIGNAL_NUMBERS[what])
 
     async def wait(self) -> int:
-        """Wait for the process to exit, and return its exit code."""
         assert self._process is not None
         return await self._process.wait()
 
@@ -144,7 +141,6 @@ class WorkerPool:
         self._work = work
 
     async def add(self) -> WorkerProcess:
-        """Start one more process."""
         # No name is used twice: it names a history file, and a kill is recorded under it.
         number = len(self.by_name)
         urls = self.setup.urls

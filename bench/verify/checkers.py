@@ -66,7 +66,6 @@ class Finding(msgspec.Struct):
             yield item
 
     def violated(self, subject: str, detail: str) -> None:
-        """Record a violation."""
         self.violations.append(Violation(self.rule, subject, detail))
 
 

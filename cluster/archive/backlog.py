@@ -66,7 +66,6 @@ class BacklogSamples:
         self.unwritten: list[Sample] = []
 
     def add(self, now_ms: int, counts: list[Counts]) -> None:
-        """Add a reading."""
         latest = self._latest
         if 1_000 < now_ms - latest.through_ms <= self._max_gap_ms:
             self._append(Sample(latest.through_ms, now_ms - 1_000, latest.counts))

@@ -74,7 +74,6 @@ class Feed(StateObserver):
         """The finished executions that memory held when the latest gap began."""
 
     def on_entry(self, index: int, applied: ApplyResult) -> None:
-        """Buffer the rows of an entry."""
         if applied.previous != self.index:
             self._skip_to(applied.previous)
         self._capture(index, applied)

@@ -75,7 +75,6 @@ class _Channel(asyncio.Protocol):
         self._buffer = bytearray()
 
     def itself(self) -> _Channel:
-        """Serve as the protocol factory."""
         return self
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

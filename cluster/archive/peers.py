@@ -209,7 +209,6 @@ class Peers:
         return loop.time() - sent_at
 
     def close(self) -> None:
-        """Stop answering."""
         self._closed = True
         for task in self._serving.values():
             task.cancel()

@@ -84,7 +84,6 @@ class WorkflowBuilder:
         self._ends: list[StepEnd | None] = []
 
     def add(self, row: Row) -> None:
-        """Add the next part."""
         for step in decode_steps(row.body):
             if step.begins is not None:
                 self._end_subgraph()

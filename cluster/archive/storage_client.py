@@ -79,7 +79,6 @@ class StorageClient:
         self._unconfirmed = None
 
     async def change(self, command: commands.Change) -> None:
-        """Execute a command that changes the archive."""
         await self._open()
         await self._send(command)
         if self.problem:
@@ -88,7 +87,6 @@ class StorageClient:
         self._changed()
 
     async def read(self, command: commands.Read, expected: type[R]) -> R:
-        """Execute a command that reads."""
         reply = await self.link.read(command)
         if isinstance(reply, Failure):
             # Only damage needs a repair. Any other failed read says nothing about the writes.

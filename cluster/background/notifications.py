@@ -165,13 +165,11 @@ class Composer:
         )
 
     def cleared(self, incident: Incident) -> bytes:
-        """Report that the condition has cleared."""
         quiet = format_duration(self._services.now_ms() - self._rule.event_ms)
         title = f"Cleared: {_ALL_CLEAR[self._kind].format(quiet=quiet, total=incident.total)}"
         return self._payload("cleared", title, incident, cleared=incident.subjects)
 
     def test(self) -> bytes:
-        """Write a test notification."""
         title = f"Test of the notification rule {self._rule.definition.name}"
         return self._payload("test", title, Incident(self._services.now_ms(), 0, 0))
 

@@ -70,7 +70,6 @@ class BackupSource:
             self._file = self._resources.enter_context(copy)
 
     def read(self, size: int, /) -> bytes:
-        """See `Readable`."""
         data = self._read(size)
         if self._copy_in is not None and self._file is not None:
             try:

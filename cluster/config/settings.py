@@ -120,7 +120,6 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def data_dir(self, node: str) -> Path:
-        """Return a node's data directory."""
         return self.path.parent / self.process.data_dir.replace("{node}", node)
 
     def tls_files(self, node: str) -> TlsFiles:

@@ -149,7 +149,6 @@ class EventLog(Waiters):
         self.counts = Counts()
 
     def on_entry(self, index: int, applied: ApplyResult) -> None:
-        """Record the events of an entry."""
         # A snapshot has skipped entries. The log must have no hole, or readers would miss events
         # unawares.
         if applied.previous != self._index:
@@ -244,7 +243,6 @@ class EventReader:
 
     @property
     def at_end(self) -> bool:
-        """Whether everything has been read."""
         return self._number >= self._event_log.next
 
     @property

@@ -117,7 +117,6 @@ class DerivedViews:
         replica.add_observer(_Contained(self, replica, view, observer))
 
     def problems(self) -> list[str]:
-        """Describe the views that have failed recently."""
         return [
             f"a bug ({failures.error_type}) made it drop and rebuild its {view} "
             f"{'once' if failures.count == 1 else f'{failures.count:,} times'}; no job is lost: "

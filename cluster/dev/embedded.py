@@ -274,7 +274,6 @@ class EmbeddedNode(Node):
         return any(x.job.options.workflow is None for x in list(self.group.state.leased.values()))
 
     def suspended(self) -> int:
-        """Return how many executions are suspended."""
         return self.group.state.durable.suspended
 
     def on_scheduled(self, callback: Callable[[Execution], None]) -> None:

@@ -42,7 +42,6 @@ class Liveness:
             _CONFIRMED.reset(token)
 
     def keep_declarations(self, subjects: set[Subject]) -> None:
-        """Keep these declarations held."""
         self._holds.kept |= subjects
 
     def keep_worker(self, name: str) -> None:

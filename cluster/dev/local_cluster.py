@@ -199,7 +199,6 @@ class LocalCluster:
 
     @property
     def names(self) -> list[str]:
-        """The names of the nodes."""
         return [node.name for node in self.settings.nodes]
 
     @property
@@ -237,7 +236,6 @@ class LocalCluster:
         )
 
     def url(self, name: str) -> str:
-        """Return the base URL of one node."""
         return self.settings.node(name).http_url
 
     def config_of(self, name: str) -> Path:  # noqa: ARG002 — for subclasses
@@ -245,7 +243,6 @@ class LocalCluster:
         return self.config
 
     def log_path(self, name: str) -> Path:
-        """Return the path of a node's log."""
         return self.config.parent / f"{name}.log"
 
     def pid(self, name: str) -> int:
@@ -325,7 +322,6 @@ class LocalCluster:
         )
 
     def signal(self, name: str, number: signal.Signals) -> None:
-        """Send a running node a signal."""
         os.kill(self._processes[name].pid, number)
 
     async def kill(self, name: str) -> None:
@@ -440,7 +436,6 @@ class LocalCluster:
         return None if body is None else _views.decode(body)
 
     async def is_ready(self, name: str) -> bool:
-        """Return whether a node reports that it is ready."""
         return await self._get(f"{self.url(name)}/readyz") is not None
 
     async def leader(self, timeout_s: float = START_S) -> str:
@@ -499,7 +494,6 @@ class LocalCluster:
                     await asyncio.sleep(POLL_S)
 
     def log_end(self, name: str, characters: int = 1_000) -> str:
-        """Return the end of a node's log."""
         path = self.log_path(name)
         text = path.read_text("utf-8", "replace") if path.exists() else ""
         return text[-characters:].strip()

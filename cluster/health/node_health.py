@@ -90,7 +90,6 @@ class HealthMonitor:
     # Queries.
 
     def problems(self) -> list[NodeProblem]:
-        """Return the problems of all members."""
         found = [*self._own_problems()]
         members = self._replica.members
         for name in members.names:

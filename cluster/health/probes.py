@@ -48,7 +48,6 @@ class AddressProbe:
         self._task = asyncio.create_task(self._run())
 
     def stop(self) -> None:
-        """Stop checking."""
         self._task.cancel()
 
     @property

@@ -74,7 +74,6 @@ class ScheduleJudge:
         self._now_ms = now_ms
 
     def health_of(self, job: Job) -> Health:
-        """Return the health of a recurring job."""
         recurrence = job.recurrence
         assert recurrence is not None
         succeeded_ms = recurrence.succeeded_ms or _last_success_in_records(job, recurrence)

@@ -23,7 +23,6 @@ class SlowDiskMonitor:
         """When each of the latest slow syncs ended, and how long it took."""
 
     def synced(self, took_s: float) -> None:
-        """Record a sync."""
         if took_s >= SLOW_SYNC_S:
             self._slow.append((self._clock(), took_s))
 

@@ -48,7 +48,6 @@ class Survey:
     expires_s: float = float("-inf")
 
     def add(self, job: Job, health: Health) -> None:
-        """Count the next schedule."""
         self.after = listing_key(job)
         self.checked = self.checked + 1
         if health.status in UNHEALTHY:

@@ -36,7 +36,6 @@ class LeaderSettings:
         self._died = 0
 
     def propose(self) -> asyncio.Future[object]:
-        """Propose the settings that are right at present."""
         self._keeps_all = not self._archives_dead_letters()
         lead = self._configured()
         if self._keeps_all:

@@ -124,7 +124,6 @@ class QueueActivity:
         self._overflowed = False
 
     def observe_transitions(self, transitions: Transitions) -> None:
-        """Record the transitions of one log entry."""
         for (queue, kind, state), durations_ms in transitions.items():
             series = self._labelled.get(queue) or self._admit(queue)
             series.observe(kind, state, durations_ms)
@@ -166,7 +165,6 @@ class TaskActivity:
         self._other: LabelledSeries | None = None
 
     def observe(self, transitions: TaskTransitions) -> None:
-        """Record the transitions of one log entry."""
         for (queue, task, kind, state), durations_ms in transitions.items():
             series = self._labelled.get((queue, task)) or self._admit(queue, task)
             series.observe(kind, state, durations_ms)

@@ -125,11 +125,9 @@ class BatchHistogram(Collector):
 
     # The registry calls this at registration, to check names without collecting.
     def describe(self) -> Iterable[Metric]:
-        """The family without samples."""
         return [HistogramMetricFamily(self._name, self._text)]
 
     def collect(self) -> Iterator[Metric]:
-        """The family with its cumulative buckets."""
         self._flush()
         buckets = list(zip(self._labels, map(float, accumulate(self._counts)), strict=True))
         yield HistogramMetricFamily(

@@ -253,7 +253,6 @@ class DispatchInstruments(Instruments):
         self._parked.inc()
 
     def proposal_failed(self, kind: str, items: int) -> None:
-        """Count the items of a failed internal operation."""
         self._failed.labels(kind).inc(items)
 
 

@@ -64,7 +64,6 @@ class LoopLagMonitor(_Monitor):
         """Called once per period with the timer's lag in milliseconds."""
 
     def start(self, loop: Loop) -> None:
-        """Start monitoring a running loop."""
         self._loop = loop
         self._wait(loop)
 
@@ -116,7 +115,6 @@ class ClockStepMonitor(_Monitor):
         """The wall clock minus the monotonic clock."""
 
     def start(self, loop: Loop) -> None:
-        """Start monitoring, using a running loop's clock."""
         self._ahead_ms = self._measure(loop)
         self._timer = loop.call_later(CLOCK_PERIOD_S, partial(self._check, loop))
 

@@ -119,7 +119,6 @@ class QueueMetrics(Collector):
                 self._oldest_ms[label] = min(due_ms, self._oldest_ms.get(label, due_ms))
 
     def collect(self) -> Iterator[Metric]:
-        """The families of what was read."""
         for metric, depths in self._depths.items():
             if depths:
                 yield gauge(metric, self._texts[metric], depths, "queue")

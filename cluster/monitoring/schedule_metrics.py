@@ -83,7 +83,6 @@ class ScheduleMetrics(Collector):
                 await asyncio.sleep(0)
 
     def collect(self) -> Iterator[Metric]:
-        """The families of what was read."""
         if not self._leading:
             return
         counts = {status: self._shown.counts[status] for status in get_args(HealthStatus)}

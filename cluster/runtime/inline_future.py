@@ -45,7 +45,6 @@ class InlineFuture(Generic[T]):
         return self._done
 
     def set_result(self, result: T) -> None:
-        """Settle the future with a result."""
         self._result = result
         self._settle()
 

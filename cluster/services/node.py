@@ -280,7 +280,6 @@ class Services:
         return queue in state.queues or queue in state.configured or queue in listed
 
     def require_known_queue(self, queue: str | None) -> None:
-        """Raise NotFound for a queue that is not known."""
         if queue is not None and not self.is_known_queue(queue):
             detail = f"no queue {queue!r}: a queue exists only while it holds jobs or has settings"
             raise NotFound.at("queue", detail)

@@ -52,7 +52,6 @@ class OutboxReports:
         self._latest[report.relay] = _Received(report, now_s)
 
     def note_preview(self, key: int, count: int) -> None:
-        """Add to `previews`."""
         self.previews[key] = count
         if len(self.previews) > _MAX_PREVIEWS:
             del self.previews[next(iter(self.previews))]

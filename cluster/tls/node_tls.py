@@ -95,7 +95,6 @@ class NodeTls:
             yield "tls_files", "critical", text
 
     def start(self, pacer: IdlePacer) -> None:
-        """Start watching the files."""
         self._task = asyncio.create_task(self._watch(pacer))
 
     def stop(self) -> None:

@@ -130,7 +130,6 @@ class QueryString(dict[str, str]):
         )
 
     def queue(self) -> str | None:
-        """Parse `queue`, a queue name."""
         if (queue := self.get("queue")) is not None:
             check_queue_name(queue)
         return queue
@@ -140,7 +139,6 @@ class QueryString(dict[str, str]):
         return parse_job_field(self.get("job"), "job", job_id_in)
 
     def tag(self) -> str | None:
-        """Parse `tag`, a job tag."""
         return self._name("tag", messages.MAX_TAG)
 
     def tenant(self) -> str | None:
@@ -149,7 +147,6 @@ class QueryString(dict[str, str]):
         return None if text is None else messages.tenant_text(text)
 
     def task(self) -> str | None:
-        """Parse `task`, a task name."""
         return self._name("task", messages.MAX_TASK_NAME)
 
     def _name(self, name: str, max_length: int) -> str | None:

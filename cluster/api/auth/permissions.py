@@ -72,7 +72,6 @@ class Principal:
         """Raises a TimeballError if the key can no longer be honoured."""
 
     def has(self, permission: Permission) -> bool:
-        """Return whether the key has a permission."""
         if permission.cluster_wide and self.scope is not None:
             return False
         return not self.roles.isdisjoint(permission.roles)

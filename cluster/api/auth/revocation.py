@@ -122,7 +122,6 @@ class OpenRequests:
             self._schedule()
 
     def remove(self, principal: Principal, request: OpenRequest) -> None:
-        """Stop watching a request."""
         requests = self._requests[principal]
         requests.remove(request)
         if not requests:

@@ -95,7 +95,6 @@ class SigningKeys:
             yield "signing_keys", "warning", f"it uses only some of {self._path}: {self.skipped}"
 
     def start(self) -> None:
-        """Start watching the file."""
         self._task = asyncio.create_task(self._watch())
 
     def stop(self) -> None:

@@ -215,7 +215,6 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         return _error_replies(*self.problems, *([errors.NotFound] if may_be_absent else []))
 
     def all_problems(self) -> list[ErrorReply]:
-        """Return every error that the endpoint can respond with."""
         shared: list[type[TimeballError]] = [*ANY_REQUEST, *BY_KIND[self.kind]]
         if self.idempotent:
             shared.append(errors.KeyReused)

@@ -286,7 +286,6 @@ def _with_waiting_runs(call: ApiCall, found: list[Finding]) -> list[Finding]:
 
 
 def _check_limits(call: ApiCall) -> Iterator[Finding]:
-    """Report the named limits that are overridden."""
     for name, known in call.services.state.limits.definitions.items():
         names = overridden_settings(known.override) if known.declared else ()
         if names and call.may_use_limit(name):

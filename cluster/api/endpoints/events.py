@@ -106,7 +106,6 @@ class EventFilter(msgspec.Struct, frozen=True):
     """Not checked by `admits`, because the task is not part of a raw event."""
 
     def admits(self, happening: RawEvent) -> bool:
-        """Return whether an event matches."""
         what, state, queue, job, *_ = happening
         return (
             (self.queue is None or queue == self.queue)

@@ -10,9 +10,8 @@ from typing import Any
 import msgspec
 
 from timeball.client import messages
-from timeball.client.errors import InvalidRequest
+from timeball.client.errors import Conflict, InvalidRequest
 from timeball.cluster.api.encoding.codec import fingerprint
-from timeball.cluster.api.errors.rejections import conflict_at
 from timeball.cluster.api.parsing.schedules import SchedulePlan
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import definitions
@@ -72,13 +71,13 @@ def parse_changed_options(
         changed["expires_ms"] = 0
     elif body.expires_at is not msgspec.UNSET:
         if job.recurrence is not None:
-            raise conflict_at("expires_at", _ONE_RUN)
+            raise Conflict.at("expires_at", _ONE_RUN)
         first_ms = job.planned_ms if plan is None else plan.first_ms
         changed["expires_ms"] = _parse_expiry(body.expires_at, first_ms, "")
     if job.options.debounce is not None:
         for name, field in (("expires_ms", "expires_at"), ("expires_after_ms", "expires_after_ms")):
             if changed.get(name):
-                raise conflict_at(field, NO_EXPIRY)
+                raise Conflict.at(field, NO_EXPIRY)
     timetable = job.timetable if plan is None else plan.timetable
     _check_jitter(timetable, changed.get("expires_after_ms", job.options.expires_after_ms), "")
     return changed

@@ -89,7 +89,6 @@ class ArgumentSchema:
         self._uuids = [name for name, each in named if _is_uuid(each)]
 
     def validator_of(self, part: Schema) -> Validator:
-        """Compile the standard keywords of the schema, or of a part of it."""
         import jsonschema_rs  # a node that serves only Python saves its memory
 
         whole = {"$defs": self._definitions} | (_with_quiet_unions(part) if self._root else part)

@@ -182,7 +182,6 @@ class ApiApplication(Application):
     # --- called by the HTTP server -----------------------------------------------------------
 
     def request_rules(self) -> RequestRules:
-        """Return the rules for parsing requests."""
         return REQUEST_RULES
 
     def prepare(self, request: Request) -> PendingResponse:
@@ -244,7 +243,6 @@ class ApiApplication(Application):
         return Response(known.status, known.body, known.content_type, headers)
 
     def count(self, route: Route | None, status: int) -> None:
-        """Count a response."""
         key = ("", "", status) if route is None else (route.method, route.pattern, status)
         self.response_counts[key] = self.response_counts.get(key, 0) + 1
 
@@ -363,7 +361,6 @@ class RequestTask(PendingResponse, Watcher):
             application.open_requests.add(watched_for, self)
 
     def set_result(self, result: Response | None) -> None:
-        """Settle the task."""
         if self._watched_for is not None:
             self._application.open_requests.remove(self._watched_for, self)
             self._watched_for = None

@@ -129,7 +129,6 @@ def _remaining_ms(checkpoint: Checkpoint, now_ms: int) -> int | None:
 
 
 def _digests(streams: Streams, written: Iterable[tuple[str, str, int]]) -> tuple[str, ...]:
-    """Return `Durable.digests`."""
     found: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
     for name, stream in streams.by_name.items():
         for chunk in stream.chunks:

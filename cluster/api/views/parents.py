@@ -36,7 +36,6 @@ class StepContexts:
         self._free_bytes = _INLINE_BYTES_PER_CLAIM
 
     def render(self, subgraph: Subgraph, place: int) -> messages.StepContext:
-        """Render one step."""
         parents: list[messages.ParentResult] | None = None
         if subgraph.graph.parent_counts[place] <= INLINE_PARENTS:
             found, rest = parents_page(

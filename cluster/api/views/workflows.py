@@ -126,7 +126,6 @@ def _steps_from(workflow: Workflow, start: tuple[int, int], stored: int | None) 
 
 
 def _execution_of(state: StateMachine, subgraph: Subgraph, place: int) -> Execution:
-    """Return the execution of an active step."""
     job = state.job(subgraph.jobs[place])
     assert job is not None, "retention never removes an unfinished job"
     assert isinstance(job.executions, Execution)

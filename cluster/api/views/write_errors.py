@@ -10,7 +10,7 @@ from timeball.client.errors import (
     TimeballError,
     TooLarge,
 )
-from timeball.cluster.api.errors.rejections import BEYOND_LIMITS, conflict_at, refusal_error
+from timeball.cluster.api.errors.rejections import BEYOND_LIMITS, refusal_error
 from timeball.cluster.api.views.durable import KIND_NAMES
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import durable
@@ -27,7 +27,7 @@ def write_error(state: StateMachine, written: Written, queue: str) -> TimeballEr
             assert stored is not None
             what = KIND_NAMES[stored.kind] + (f" of {stored.message!r}" if stored.message else "")
             detail = f"checkpoint {stored.name!r} is already a {what}: use another name"
-            return conflict_at("name", detail)
+            return Conflict.at("name", detail)
         case WriteStatus.TABLE_FULL:
             return TooLarge.at(
                 "value",

@@ -72,7 +72,6 @@ class ArchiveDisk:
         """Whether the journal lacks its margin, or would if records were copied back."""
 
     def free_bytes(self) -> int:
-        """Measure the free space."""
         if self._directory is None:
             return 2**62
         return files.free_bytes(self._directory)
@@ -156,13 +155,11 @@ class ArchiveDisk:
         return str(self._directory.absolute() / DAMAGED_NAME)
 
     def delete_damaged_copy(self) -> None:
-        """Delete that file."""
         if self._directory is not None:
             with contextlib.suppress(OSError):
                 delete_files(self._directory, DAMAGED_NAME)
 
     def release_reserve(self) -> None:
-        """Delete the reserve file."""
         if self._directory is not None:
             with contextlib.suppress(OSError):
                 (self._directory / "reserve").unlink()

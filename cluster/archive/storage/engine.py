@@ -54,7 +54,6 @@ class StorageEngine:
         reads may report the same damage."""
 
     def change(self, command: commands.Change) -> Summary | Failure:
-        """Execute a command that changes the archive."""
         try:
             if isinstance(command, commands.Open):
                 return self._open(command)
@@ -83,7 +82,6 @@ class StorageEngine:
         return failure
 
     def read(self, command: commands.Read, reader: int = LONG) -> commands.Reply:
-        """Execute a command that reads, with one of `READERS`."""
         with self._reading[reader], ExitStack() as limit:
             if not self._readers:
                 return Failure("error", "the archive is not open")

@@ -34,7 +34,6 @@ class Replayed:
         self._bytes += _ROW_BYTES + len(letter.body)
 
     def trim(self, now_ms: int) -> None:
-        """Forget the oldest letters."""
         rows = self._rows
         while rows and (self._bytes > _MAX_BYTES or rows[0][0].finished_ms + _KEEP_MS < now_ms):
             # This comes before the removal, so a reader that misses the letter sees the new mark.

@@ -53,7 +53,6 @@ class Histogram(msgspec.Struct, array_like=True, gc=False):
     highest: int = 0
 
     def record(self, value: int, count: int) -> None:
-        """Count a value."""
         # A bin is the value's five highest bits and their place: at most 1/16 of it wide.
         shift = max(value.bit_length() - 5, 0)
         place = (shift << 4) + (value >> shift)
@@ -61,7 +60,6 @@ class Histogram(msgspec.Struct, array_like=True, gc=False):
         self.highest = max(self.highest, value)
 
     def add(self, other: Histogram) -> None:
-        """Add the counts of another histogram."""
         bins = self.bins | other.bins
         for place in self.bins.keys() & other.bins.keys():
             bins[place] += self.bins[place]
@@ -102,7 +100,6 @@ class Cell(msgspec.Struct, array_like=True, gc=False):
     due: int = -1
 
     def add(self, other: Cell) -> None:
-        """Add another cell."""
         for state, count in other.states.items():
             self.states[state] = self.states.get(state, 0) + count
         self.failed_attempts += other.failed_attempts

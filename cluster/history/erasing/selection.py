@@ -61,7 +61,6 @@ class Selection:
         self.has_times = self._needs_end or (self._created, self._due) != (ALWAYS, ALWAYS)
 
     def matches(self, record: Record) -> bool | None:
-        """Test an execution."""
         label = self.wanted.label
         return (label is None or label == workflow_label(record.workflow)) and self._matches(record)
 
