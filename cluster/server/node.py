@@ -36,7 +36,7 @@ from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.health.bottlenecks import read_cpu_time
 from timeball.cluster.health.member_list import MemberList
 from timeball.cluster.health.overload import OverloadMonitor, Reading
-from timeball.cluster.health.slow_disk import SlowDiskMonitor
+from timeball.cluster.health.stalls import SlowDiskMonitor
 from timeball.cluster.http.buffers import BufferPool
 from timeball.cluster.http.server import HttpServer
 from timeball.cluster.http.tls import ServerTls

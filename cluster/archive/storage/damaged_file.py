@@ -18,9 +18,8 @@ import zstandard
 
 from timeball.cluster.archive.commands import Evicted, Gap
 from timeball.cluster.archive.rows import CHANGES, REPLAYED, Row, decode_rows, end_of
-from timeball.cluster.archive.storage.blocks import by_position
+from timeball.cluster.archive.storage.blocks import SALVAGED_PLACES, by_position
 from timeball.cluster.archive.storage.database import Progress, load_progress
-from timeball.cluster.archive.storage.placement import SALVAGED_PLACES
 
 _DAMAGE = (
     sqlite3.DatabaseError,

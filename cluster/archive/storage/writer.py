@@ -52,7 +52,13 @@ from timeball.cluster.archive.rows import (
     unpack_recurring,
 )
 from timeball.cluster.archive.storage import erasures, statistics, workflows
-from timeball.cluster.archive.storage.blocks import Block, Blocks, by_position
+from timeball.cluster.archive.storage.blocks import (
+    SALVAGED_PLACES,
+    Block,
+    Blocks,
+    by_position,
+    place_by_time,
+)
 from timeball.cluster.archive.storage.database import (
     empty_log,
     file_bytes,
@@ -64,7 +70,6 @@ from timeball.cluster.archive.storage.database import (
 )
 from timeball.cluster.archive.storage.disk import MIN_BYTES, ArchiveDisk, Plan
 from timeball.cluster.archive.storage.index_budget import IndexBudget
-from timeball.cluster.archive.storage.placement import SALVAGED_PLACES, place_by_time
 from timeball.cluster.archive.storage.replayed import Replayed
 from timeball.cluster.archive.storage.retention import Retention
 from timeball.cluster.archive.storage.scrubber import Scrubber

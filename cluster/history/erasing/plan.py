@@ -13,7 +13,7 @@ A record is listed after those that are found through it, so an interrupted eras
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Container
 from typing import Final
 
 import msgspec
@@ -26,7 +26,6 @@ from timeball.cluster.history import memory
 from timeball.cluster.history.erasing.readers import readers_of
 from timeball.cluster.history.erasing.records import Record, find_all, of_archive, of_memory
 from timeball.cluster.history.erasing.selection import Selection
-from timeball.cluster.history.erasing.steps import Step, add_later, has_unrelated_failure
 from timeball.cluster.history.lookups import required
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.model.records import (
@@ -36,7 +35,7 @@ from timeball.cluster.state.model.records import (
     has_failed,
     run_details,
 )
-from timeball.cluster.state.model.workflows import Workflow, WorkflowState, workflow_id_of
+from timeball.cluster.state.model.workflows import Subgraph, Workflow, WorkflowState, workflow_id_of
 from timeball.cluster.state.schema.notifications import NOTIFICATION_TAG
 from timeball.cluster.wire.ids import encode_workflow_id, execution_state, id_of
 
@@ -46,6 +45,8 @@ _NOTIFICATIONS: Final = ""
 _find_hashes: Final = re.compile(re.escape(STORED_MARK) + b"(.{32})", re.DOTALL).findall
 """Finds the references to the object store in encoded data, without decoding it."""
 _encode: Final = msgspec.msgpack.Encoder().encode
+Step = tuple[Subgraph, int]
+"""A subgraph, and a position in it."""
 
 
 class Plan:
@@ -202,11 +203,11 @@ class Plan:
         if (root := workflow.subgraphs.get(0)) is None:  # retention has removed it meanwhile
             return False
         later: set[Step] = set()
-        add_later(root, matched, later, follows=False)
+        _add_later(root, matched, later, follows=False)
         # Only a workflow in memory can be retried, so an archived one has no work left.
         is_in_memory = services.state.workflows.get(workflow.id) is not None
         can_retry = is_in_memory and workflow.state is WorkflowState.FAILED
-        if can_retry and has_unrelated_failure(root, matched, later):
+        if can_retry and _has_unrelated_failure(root, matched, later):
             return True
         for one, execution in others.items():
             if one in later:
@@ -331,3 +332,40 @@ def _described(record: Execution | Job | Workflow) -> NotErased:
         state = "active"
     name = job.recurrence.name or job.options.task
     return NotErased(id=str(job.id), kind="schedule", state=state, name=name)
+
+
+def _add_later(
+    subgraph: Subgraph, matched: Container[Step], found: set[Step], follows: bool
+) -> bool:
+    """Add the steps that follow a match, or that one has added. Return whether there is a match.
+
+    With `follows`, the subgraph itself follows one.
+    """
+    # A step receives its parents' results, so it may hold their values. Parents come before their
+    # children in the list, so one pass is enough.
+    passes_on: list[bool] = []
+    for place, step in enumerate(subgraph.graph.steps):
+        if is_later := follows or any(passes_on[parent] for parent in step.after):
+            found.add((subgraph, place))
+        has_values = is_later or (subgraph, place) in matched
+        added = subgraph.added.get(place)
+        has_match = added is not None and _add_later(added, matched, found, has_values)
+        passes_on.append(has_values or has_match)
+    return any(passes_on)
+
+
+def _has_unrelated_failure(subgraph: Subgraph, matched: set[Step], later: set[Step]) -> bool:
+    """Return whether a step has failed that is no match, and neither precedes nor follows one."""
+    # Such a failure may be another customer's work, so the plan keeps the workflow for its retry.
+    # In reverse order, each step is seen before its parents.
+    needed: set[int] = set()
+    for place in reversed(range(len(subgraph.ends))):
+        end = subgraph.ends[place]
+        added = subgraph.added.get(place)
+        if added is not None and _has_unrelated_failure(added, matched, later):
+            return True
+        if (subgraph, place) in matched or place in needed:
+            needed.update(subgraph.graph.steps[place].after)
+        elif end is not None and end.failed and (subgraph, place) not in later:
+            return True
+    return False

@@ -11,7 +11,7 @@ A queue is *covered* if a task of the request's program uses it, so it is no oth
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from functools import cached_property
 from typing import Any, Literal, NamedTuple
 
@@ -27,6 +27,7 @@ from timeball.cluster.api.writes.declarations.reconciler import owner_of
 from timeball.cluster.api.writes.declarations.rival_fleets import end_wait, note_wait
 from timeball.cluster.api.writes.task_schedules import lookups
 from timeball.cluster.dispatch.worker_registry import Presence
+from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.model.schedule_records import has_ended
 from timeball.cluster.state.schema.declarations import Declaration, app_of_module
@@ -250,3 +251,25 @@ def _are_namesakes(name: str, queue: str, task: str, known: Declaration) -> bool
         return labels[0] == labels[1]
     shorter, longer = sorted((_HASH.sub("", label) for label in labels), key=len)
     return longer.startswith(shorter)
+
+
+def meant_jobs(state: StateMachine, jobs: Iterable[tuple[str, Job]]) -> list[tuple[str, Job]]:
+    """Return those of these named jobs that the code certainly declares.
+
+    A worker that serves a renamed task declares one of its names. The program's other workers list
+    them all in `others`. After a rollback, two of those names can have a job.
+    """
+    by_schedule: dict[str, list[tuple[str, Job]]] = {}
+    for name, job in jobs:
+        task = None
+        if name == name_of(job.queue, job.options.task):
+            task = lookups.present(state, job.options.task, job.options.app, job.queue)
+        key = name if task is None else name_of(job.queue, task.name)
+        by_schedule.setdefault(key, []).append((name, job))
+    meant = []
+    for named in by_schedule.values():
+        running = [each for each in named if not is_stopped(each[1])]
+        # Between two that run, the workers that serve the task decide.
+        if len(running) < 2:
+            meant.append((running or named)[0])
+    return meant

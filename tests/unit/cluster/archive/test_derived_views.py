@@ -175,7 +175,7 @@ async def test_dispatch_that_keeps_failing_is_rebuilt_once_a_second(history_node
     client = await nodes.ready()
     await client.create(queue="mail")
     [node] = nodes.nodes.values()
-    bug(type(node.group._notifier), "start", times=5)
+    bug(type(node.group.notifier), "start", times=5)
     node.group.on_failed(0)
     await asyncio.sleep(2.5)
     assert (await failures(node), node.group.ready) == ({derived.DISPATCH: 3}, False)

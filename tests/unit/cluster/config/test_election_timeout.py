@@ -37,7 +37,7 @@ async def findings(nodes):
 
 @virtual
 async def test_repeated_elections_name_the_setting_for_a_while_but_handovers_do_not(monkeypatch):
-    monkeypatch.setattr("timeball.cluster.health.elections.WINDOW_MINUTES", 0.25)
+    monkeypatch.setattr("timeball.cluster.health.stalls.WINDOW_MINUTES", 0.25)
     nodes = await nodes_with(a=400, b=400, c=400)
     for _ in range(4):
         leader = await nodes.serving()

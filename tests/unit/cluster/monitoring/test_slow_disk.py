@@ -2,7 +2,7 @@
 
 import pytest
 
-from timeball.cluster.health.slow_disk import SlowDiskMonitor
+from timeball.cluster.health.stalls import SlowDiskMonitor
 
 
 @pytest.mark.parametrize(
