@@ -44,6 +44,7 @@ def single_node_settings(environ: Mapping[str, str] = os.environ) -> Settings:
         http=Address(_LOOPBACK, port),
         http_listen=Address(everywhere, port) if key else None,
     )
+    admin = StaticKey(name="admin", role="admin", sha256=key_digest(key).hex()) if key else None
     warning = f"{ADMIN_KEY} is not set, so the node listens only on loopback, and requires no key"
     return Settings(
         path=_SOURCE,
@@ -55,7 +56,7 @@ def single_node_settings(environ: Mapping[str, str] = os.environ) -> Settings:
         queues=None,
         limits=_limits(environ),
         process=Process(data_dir=str(_data_dir(environ) / "{node}")),
-        auth=Auth(keys=(_static_key(key),)) if key else None,
+        auth=Auth(keys=(admin,)) if admin else None,
         warnings=() if key else (warning,),
     )
 
@@ -110,7 +111,3 @@ def _admin_key(environ: Mapping[str, str]) -> str | None:
         )
         raise ConfigError(_SOURCE, ADMIN_KEY, detail)
     return key
-
-
-def _static_key(key: str) -> StaticKey:
-    return StaticKey(name="admin", role="admin", sha256=key_digest(key).hex())

@@ -154,6 +154,11 @@ def preferred_asker(request: Request) -> tuple[str, int]:
     return execution_id, int(token) if is_valid else 0
 
 
+def prefers(request: Request, name: str, value: str) -> bool:
+    """Return whether a request has the preference `name=value`, which its endpoint describes."""
+    return _preferred(request.headers.get("prefer", ""), name) == value
+
+
 def prefers_minimal(request: Request) -> bool:
     """Return whether the client wants a batch response to list only the items that failed."""
     prefer = request.headers.get("prefer")
@@ -173,26 +178,6 @@ def implies_sensitive(request: Request) -> bool:
     headers = request.headers
     is_ours = headers.get("user-agent") == "timeball-python" or HOPS.lower() in headers
     return is_ours and not _preferred(headers.get("prefer", ""), "sensitive")
-
-
-def prefers_deferring(request: Request) -> bool:
-    """Return whether the client of a replay by filter replays the debounced letters itself."""
-    return _preferred(request.headers.get("prefer", ""), "debounced") == "deferred"
-
-
-def prefers_heeding_pause(request: Request) -> bool:
-    """Return whether a worker wants its idle leases to stay idle while the cluster is paused."""
-    return _preferred(request.headers.get("prefer", ""), "pause") == "heed"
-
-
-def prefers_held_watch(request: Request) -> bool:
-    """Return whether a worker wants its watches to be answered only when a wait has ended."""
-    return _preferred(request.headers.get("prefer", ""), "watch") == "hold"
-
-
-def is_new_worker(request: Request) -> bool:
-    """Return whether a description is the first since its worker has started."""
-    return _preferred(request.headers.get("prefer", ""), "worker") == "new"
 
 
 class ClaimPreferences:
