@@ -11,7 +11,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from timeball.client.cron.errors import TimetableError
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import count_between, is_simple, walk_far
 from timeball.cluster.state.model.records import Job, OutcomeKind, Runs
 from timeball.cluster.state.schema.bounds import HISTORY_KEPT

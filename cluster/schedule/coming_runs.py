@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from timeball.client.cron.errors import TimetableError
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import (
     count_between,
     first_after,

@@ -15,7 +15,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from timeball.client.cron.errors import TimetableError
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import first_after
 from timeball.cluster.state.model.schedule_migration import from_level_18, to_level_18
 from timeball.cluster.state.schema.definitions import Every, Interval, Timetable, zone_of

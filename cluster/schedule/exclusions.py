@@ -13,8 +13,8 @@ from bisect import bisect_right
 from typing import Final, NamedTuple
 
 from timeball.client.cron.days import EPOCH
-from timeball.client.cron.errors import TimetableError
 from timeball.cluster.schedule.cron.expression import parse
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.zones import zone
 from timeball.cluster.state.schema.definitions import Dates, Window
 

@@ -20,8 +20,8 @@ from dataclasses import dataclass
 from math import gcd
 from typing import Final, NamedTuple
 
-from timeball.client.cron.errors import TimetableError
 from timeball.cluster.schedule.coming_runs import LaterRuns, later_runs, planned_due_ms
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import bounds, walk_far
 from timeball.cluster.state.model.records import Recurrence
 from timeball.cluster.state.schema.definitions import Every, Interval, Timetable

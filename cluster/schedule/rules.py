@@ -11,10 +11,10 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from typing import Final
 
-from timeball.client.cron.errors import TimetableError
 from timeball.cluster.schedule import calendar_intervals
 from timeball.cluster.schedule.cron import fire_times
 from timeball.cluster.schedule.cron.expression import parse
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.zones import zone
 from timeball.cluster.state.schema.definitions import At, Cron, Every, Interval
 

@@ -22,9 +22,9 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from timeball.client.cron.errors import TimetableError
 from timeball.cluster.schedule import rules
 from timeball.cluster.schedule.cron.expression import HORIZON_YEARS
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.exclusions import Coverage, coverage_at
 from timeball.cluster.schedule.rules import LAST_INSTANT_MS
 from timeball.cluster.state.schema.definitions import At, Cron, Dates, Every, Timetable, Window

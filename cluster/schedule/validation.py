@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.client.cron.errors import TimetableError
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.exclusions import validate_exclusion
 from timeball.cluster.schedule.rules import LAST_INSTANT_MS, require_range, validate_rule
 from timeball.cluster.state.schema.definitions import CATCH_UP_RULES, OVERLAPS, Timetable

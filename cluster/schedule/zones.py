@@ -15,7 +15,7 @@ from zoneinfo import ZoneInfo
 
 import tzdata
 
-from timeball.client.cron.errors import TimetableError
+from timeball.cluster.schedule.errors import TimetableError
 
 _DATA: Final = Path(tzdata.__file__).parent
 _NOT_PLACES: Final = frozenset({"localtime", "posixrules", "Factory"})

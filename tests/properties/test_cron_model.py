@@ -10,8 +10,8 @@ import croniter
 from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 
-from timeball.client.cron.errors import TimetableError
 from timeball.cluster.schedule.cron.expression import CronExpression
+from timeball.cluster.schedule.errors import TimetableError
 
 EPOCH = datetime.datetime(1970, 1, 1)
 SECOND = datetime.timedelta(seconds=1)

@@ -27,7 +27,7 @@ from support.wall_clocks import (
     parts_near,
     windowed,
 )
-from timeball.client.cron.errors import TimetableError
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import (
     count_between,
     first_after,

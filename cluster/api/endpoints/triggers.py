@@ -10,7 +10,6 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.client import messages
-from timeball.client.cron.errors import TimetableError
 from timeball.client.errors import (
     Conflict,
     InvalidRequest,
@@ -50,6 +49,7 @@ from timeball.cluster.history.letter_records import read_archived
 from timeball.cluster.history.lookups import find_execution, find_job, not_found
 from timeball.cluster.history.past_runs import past_runs
 from timeball.cluster.http.messages import Request
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import walk_far
 from timeball.cluster.search.arguments import outline_of
 from timeball.cluster.services.node import all_results

@@ -12,10 +12,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.client import messages
-from timeball.client.cron.errors import TimetableError
 from timeball.client.messages.schedule_list import TASK_OWNER_PREFIX
 from timeball.cluster.schedule.calendar_intervals import DAY_MS
 from timeball.cluster.schedule.edits import CLOCK_ERROR_MS
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import first_after, time_after
 from timeball.cluster.schedule.zones import zone
 from timeball.cluster.state.model.records import Job, Recurrence

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from timeball.client import messages
-from timeball.client.cron.errors import TimetableError
 from timeball.cluster.api.views.durable import Caller
 from timeball.cluster.api.views.schedules import describe_timetable
 from timeball.cluster.api.views.timetable_history import (
@@ -17,6 +16,7 @@ from timeball.cluster.api.views.timetable_history import (
     fire_view,
     outcome_view,
 )
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.explain import explain_fires
 from timeball.cluster.schedule.timetable import walk
 from timeball.cluster.state.model.records import Execution, Job, Origin, OutcomeKind, origin_of

@@ -28,8 +28,8 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from timeball.client.cron.errors import TimetableError
 from timeball.cluster.dispatch.recurring.missed_times import CountedTimes, WalkedTimes
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import (
     Walk,
     first_after,

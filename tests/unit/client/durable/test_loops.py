@@ -166,7 +166,7 @@ async def test_many_loops_keep_to_the_slots_and_the_limit(limits):
 @pytest.mark.parametrize("why", ["a slow child", "its last attempt", "an old node"])
 async def test_a_loop_suspends_all_the_same(monkeypatch, why):
     if why == "an old node":
-        monkeypatch.setattr(watches, "prefers_held_watch", lambda _: False)
+        monkeypatch.setattr(watches, "prefers", lambda *_: False)
     retry = Retry(max_attempts=1 if why == "its last attempt" else 2)
     loop = Loop(lambda n: short.step(n, 5 if why == "a slow child" else 0.1), rounds=3, retry=retry)
     async with serving(loop.task) as (_, client, _):

@@ -135,7 +135,7 @@ async def test_rollback_under_the_same_name_cures_a_run_within_seconds(shop, mon
     if lacks == "sign-off":  # it is killed
         monkeypatch.setattr(Registration, "sign_off", lambda _: asyncio.sleep(0))
     else:  # it is of the previous release
-        monkeypatch.setattr(workers, "is_new_worker", lambda _: False)
+        monkeypatch.setattr(workers, "prefers", lambda *_: False)
     await shop.park(worker_name="shop-0")
     await shop.cluster.advance(minutes=11)
     await shop.deploy("charge", worker_name="shop-0")

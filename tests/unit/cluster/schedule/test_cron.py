@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from timeball.client.cron.days import LAST_YEAR, CronDays
-from timeball.client.cron.errors import TimetableError
 from timeball.client.cron.parser import NICKNAMES
 from timeball.cluster.schedule.cron.expression import HORIZON_YEARS, CronExpression, parse
+from timeball.cluster.schedule.errors import TimetableError
 
 EPOCH = datetime.datetime(1970, 1, 1)
 SECOND = datetime.timedelta(seconds=1)

@@ -6,9 +6,9 @@ import datetime
 
 import pytest
 
-from timeball.client.cron.errors import TimetableError
 from timeball.cluster.schedule import rules
 from timeball.cluster.schedule.cron import fire_times
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.rules import LAST_INSTANT_MS
 from timeball.cluster.schedule.timetable import (
     count_between,

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from timeball.client.cron.errors import TimetableError
 from timeball.cluster.schedule import exclusions as exclusions_module
 from timeball.cluster.schedule import rules as rules_module
 from timeball.cluster.schedule import timetable as timetable_module
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.exclusions import MAX_DATES
 from timeball.cluster.schedule.rules import (
     LAST_INSTANT_MS,

@@ -14,8 +14,8 @@ import pytest
 from packaging.requirements import Requirement
 
 from support.building import ROOT
-from timeball.client.cron.errors import TimetableError
 from timeball.cluster.schedule import rules
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import first_after, next_fires
 from timeball.cluster.schedule.validation import validate
 from timeball.cluster.schedule.zones import OffsetPeriod, Zone, data_version, zone, zone_names
