@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import copy
 from collections.abc import Callable, Coroutine, Iterable
@@ -38,6 +39,8 @@ T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 _MAX_FAILURES = 100
+_EMPTY_ID = "wf-empty"
+"""The id of every run of an empty group. It succeeds at once, and the cluster stores nothing."""
 
 
 class WorkflowFailed(Exception):
@@ -98,12 +101,16 @@ class _Run:
         return self.workflow_id
 
     async def _call(self, method: str, /, **options: Any) -> Any:
+        if self.workflow_id == _EMPTY_ID:
+            raise NotFound("the run of an empty group has no steps")
         if self._client is None:
             raise ValueError(f"this handle has no client: use workflow.job({self.id!r})")
         with facts.by_handle():
             return await invoke(self._client, method, self.id, **options)
 
     async def _state(self) -> WorkflowState:
+        if self.workflow_id == _EMPTY_ID:
+            return "succeeded"
         try:
             summary: WorkflowSummary = await self._call("workflow", max_steps=0)
         # A run that was enqueued in a transaction is only an outbox row until a relay sends it.
@@ -114,6 +121,8 @@ class _Run:
         return summary.state
 
     async def _progress(self) -> dict[str, int] | None:
+        if self.workflow_id == _EMPTY_ID:
+            return {"done": 0, "total": 0}
         try:
             counts = (await self._call("workflow", max_steps=0)).step_counts
         except Unsent:
@@ -249,7 +258,7 @@ class Workflow(Generic[T_co]):
         steps: The steps by name, as `Client.create_workflow` and `Client.put_job` take them.
 
     Raises:
-        ValueError: There are no steps, they form a cycle, or two have the same name.
+        ValueError: The steps form a cycle, or two have the same name.
     """
 
     @overload
@@ -265,8 +274,6 @@ class Workflow(Generic[T_co]):
         results = list(flatten([result]))
         graph = Graph()
         self.steps: dict[str, NewStep] = graph.add([*results, *flatten(others)])
-        if not self.steps:
-            raise ValueError("a workflow needs at least one step")
         self._calls = graph.calls
         self._tasks = list({id(call.task): call.task for call in graph.calls.values()}.values())
         self._results = [(graph.names[step], decoder_of(step)) for step in results]
@@ -317,6 +324,10 @@ class Workflow(Generic[T_co]):
         """Return the client for a run's handle. Raises as `job` does."""
         if not self.name:
             raise ValueError("only a name tells this workflow's runs from others: pass name=...")
+        if given == _EMPTY_ID and self._is_group:
+            return destination.reading_client(given, self._app, blocking)
+        if not self.steps:
+            raise ValueError("a workflow recognises its runs by a step, so give it at least one")
         # The id may come from a user, and another app may use the same name. So the run must also
         # have one of these steps, with its task and queue.
         step = self._results[0][0] if self._results else next(iter(self._calls))
@@ -369,6 +380,9 @@ class Workflow(Generic[T_co]):
         def create(steps: dict[str, NewStep]) -> Any:
             return client.create_workflow(steps, name=self.name, idempotency_key=idempotency_key)
 
+        if not self.steps:
+            empty = run(WorkflowCreated("created", _EMPTY_ID))
+            return asyncio.sleep(0, empty) if isinstance(client, Client) else empty
         if not needs_preparing(*self._tasks):
             return then(client, partial(create, self.steps), run)
 
@@ -410,6 +424,8 @@ class Workflow(Generic[T_co]):
     async def _result(
         self, client: Client | SyncClient, workflow_id: str, wait_ms: Duration
     ) -> Any:
+        if workflow_id == _EMPTY_ID and self._is_group:
+            return []
         summary = await invoke(client, "wait_for_workflow", workflow_id, wait_ms=wait_ms)
         if summary.state == "running":
             counts = ", ".join(f"{n} {state}" for state, n in summary.step_counts.items())

@@ -4,7 +4,16 @@ import msgspec
 import pytest
 
 from support.tasks.composed import square, total
-from timeball.client import Cron, InvalidArguments, InvalidRequest, Step, Workflow, task
+from timeball.client import (
+    Cron,
+    InvalidArguments,
+    InvalidRequest,
+    NotFound,
+    Step,
+    Workflow,
+    current_execution,
+    task,
+)
 
 
 def test_workflow_steps_are_named_after_their_task_and_ordered_parents_first():
@@ -46,7 +55,6 @@ def cycle():
     ("mistake", "kind", "says"),
     [
         (cycle, ValueError, "cycle: <step square> after <step square> after"),
-        (lambda: Workflow([]), ValueError, "at least one step"),
         (lambda: Workflow(square), TypeError, r"task\.step\(\.\.\.\), got <task"),
         (lambda: Workflow(square.step(1).output), TypeError, "expected a step"),
         (lambda: Workflow([square.step(n).labelled("x") for n in (1, 2)]), ValueError, "square:x"),
@@ -79,3 +87,29 @@ def test_a_worker_that_cannot_fill_in_outputs_does_not_use_the_default():
     assert isinstance(step, Step)
     with pytest.raises(InvalidArguments, match="inputs"):
         optional.arguments(Workflow(step).steps["optional"].payload.args)
+
+
+def squares(numbers):
+    return Workflow([square.step(number) for number in numbers], name="squares")
+
+
+def test_empty_group_has_succeeded_at_once(timeball_recording):
+    job = squares([]).enqueue()
+    # A page that polls does not know how many steps the run had.
+    for handle in job, squares([]).job(job.id), squares([1]).job(job.id):
+        assert (handle.state(), handle.result()) == ("succeeded", [])
+        assert (handle.progress(), handle.cancel()) == ({"done": 0, "total": 0}, False)
+    assert timeball_recording.enqueued() == []
+    with pytest.raises(NotFound):
+        Workflow(square.step(1), name="one").job(job.id)
+    with pytest.raises(ValueError, match="at least one"):
+        squares([]).job(squares([1]).enqueue().id)
+
+
+async def test_durable_task_replays_an_empty_group(timeball_immediate):
+    @task
+    async def report() -> list[int]:
+        job = await current_execution().checkpoint("start", squares([]).aenqueue)
+        return await job.result()
+
+    assert await (await report.aenqueue()).result() == []
