@@ -64,7 +64,7 @@ NON_RETRYABLE_MARK = "_timeball_non_retryable"
 class RetryLater(Exception):
     """Raise this in a handler to fail the attempt and retry later: `RetryLater(timedelta(…))`.
 
-    The delay (not negative) replaces the retry policy's. The attempt
+    The delay replaces the retry policy's, and a negative one means at once. The attempt
     still counts towards `max_attempts`; to poll, raise `Snooze` instead.
     """
 
@@ -72,9 +72,7 @@ class RetryLater(Exception):
     def __init__(
         self, after_ms: Duration | None = None, message: str = "", *, after: timedelta | None = None
     ) -> None:
-        after_ms = duration_ms(either("after", after, after_ms), "after_ms")
-        if after_ms < 0:
-            raise ValueError(f"after_ms must be at least 0, got {after_ms}")
+        after_ms = max(duration_ms(either("after", after, after_ms), "after_ms"), 0)
         super().__init__(message or f"try again after {after_ms} ms")
         self.after_ms = after_ms
 

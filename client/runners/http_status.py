@@ -8,7 +8,8 @@ any other        failure; the job's retry policy applies. Redirects are not foll
 
 from __future__ import annotations
 
-from datetime import UTC, timedelta
+from contextlib import suppress
+from datetime import UTC
 from email.utils import parsedate_to_datetime
 
 from timeball.client.handlers.context import NonRetryable, RetryLater
@@ -71,12 +72,10 @@ def outcome_of(
 
 def snooze_of(header: str) -> Snooze | RequestFailed:
     """Return the exception for a 2xx response that has `SNOOZE_HEADER`."""
-    try:
-        return Snooze(timedelta(milliseconds=int(header)))
-    except (ValueError, TypeError, OverflowError):
-        return RequestFailed(
-            f"{SNOOZE_HEADER} must be 0 to {MAX_DELAY_MS}, got {clip(header, 40)!r}"
-        )
+    with suppress(ValueError):
+        if 0 <= (delay_ms := int(header)) <= MAX_DELAY_MS:
+            return Snooze(delay_ms=delay_ms)
+    return RequestFailed(f"{SNOOZE_HEADER} must be 0 to {MAX_DELAY_MS}, got {clip(header, 40)!r}")
 
 
 def retry_after(header: str, wall_ms: int, default_ms: int) -> int:

@@ -155,7 +155,8 @@ def with_start(options: Mapping[str, Any]) -> dict[str, Any]:
         raise TypeError("pass only one of delay, run_at and schedule")
     if not isinstance(run_at, datetime | None):
         raise TypeError(f"run_at takes a datetime with a time zone; got {run_at!r}")
-    return {**rest, "schedule": After(delay) if run_at is None else At(run_at)}
+    # A negative delay, as from `due - now`, means at once, like a `run_at` that has passed.
+    return {**rest, "schedule": After(max(delay, timedelta())) if run_at is None else At(run_at)}
 
 
 def checked_options(

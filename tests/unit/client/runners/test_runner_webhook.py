@@ -309,6 +309,7 @@ def test_valid_custom_headers_are_accepted() -> None:
     [
         (202, "30000", Snooze, "30000"),
         (200, "30s", RequestFailed, "Timeball-Snooze-Ms must be 0 to"),
+        (200, "-1", RequestFailed, "Timeball-Snooze-Ms must be 0 to"),
         (500, "30000", RequestFailed, "status 500"),
     ],
 )

@@ -1,10 +1,11 @@
 """A common name of Celery gets Timeball's spelling at once, and no job is created."""
 
 import re
+from datetime import timedelta
 
 import pytest
 
-from timeball import App, Cron, Retry, Workflow, task
+from timeball import App, Cron, Retry, RetryLater, Snooze, Workflow, task
 
 
 def plain(to: str = "ann") -> None: ...
@@ -78,3 +79,22 @@ async def test_enqueue_among_the_arguments_of_an_awaited_call_works(timeball_rec
 
     assert await count(send.enqueue()) == 1
     assert await count(*map(send.enqueue, "ab")) == 2
+
+
+@pytest.mark.timeball(raise_errors=False)
+@pytest.mark.parametrize("later", [RetryLater, Snooze])
+def test_delay_until_a_time_that_has_passed_means_at_once(timeball_recording, later):
+    overdue = timedelta(seconds=-3)  # as from `due - now`
+    runs = []
+
+    @App("shop", retry_on=()).task
+    def remind() -> None:
+        runs.append(timeball_recording.now)
+        if len(runs) == 1:
+            raise later(overdue)
+
+    start = timeball_recording.now
+    job = remind.with_options(delay=overdue).enqueue()
+    timeball_recording.advance(seconds=1)
+    assert job.state() == "succeeded"
+    assert [run - start < timedelta(milliseconds=10) for run in runs] == [True, True]
