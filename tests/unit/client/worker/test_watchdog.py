@@ -8,6 +8,7 @@ import time
 import pytest
 
 from timeball.client import Client, Worker
+from timeball.client.worker import watchdog
 
 HEARTBEAT = "/v1/executions/heartbeat"
 
@@ -93,3 +94,27 @@ async def test_heartbeats_go_on_while_the_replacement_of_a_stuck_process_hangs(k
         worker = Worker(client, "default", handle, lease_ms=3_000, concurrency=2)
         async with worker:
             assert await was_kept
+
+
+@pytest.mark.parametrize("is_long", [False, True])
+async def test_only_a_long_block_is_logged_if_no_handler_causes_it(
+    kit, peer, caplog, monkeypatch, is_long
+):
+    monkeypatch.setattr(watchdog, "WARN_MS", 0)
+    monkeypatch.setattr(watchdog, "WARN_OF_OTHERS_MS", 0 if is_long else 60_000)
+    has_started, is_over = threading.Event(), threading.Event()
+
+    def handle(_):
+        has_started.set()
+        is_over.wait()
+
+    peer.then("/v1/claims", kit.granted(kit.delivery(1)))
+    async with Client(peer.url) as client, Worker(client, "default", handle, lease_ms=1_000):
+        try:
+            await asyncio.to_thread(has_started.wait)
+            assert gets_heartbeats(peer, kit.delivery(1)["token"])
+        finally:
+            is_over.set()
+        while is_long and "has blocked" not in caplog.text:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    assert ("a callback or task has blocked" in caplog.text) == is_long
