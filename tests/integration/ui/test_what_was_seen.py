@@ -327,6 +327,32 @@ async def test_extended_list_says_that_it_no_longer_updates(admin, scene):
     await admin.shows("50 selected rows")
 
 
+async def test_extended_list_has_both_a_skipped_run_and_its_backfill(admin, scene):
+    async def runs(state):
+        page = await scene.get(f"history/executions?queue={scene.name}&state={state}&limit=1000")
+        return page["executions"]
+
+    every = {"type": "every", "interval_ms": 100, "overlap": "skip"}
+    body = {"queue": scene.name, "schedule": every}
+    job = (await scene.call("PUT", f"jobs/by-name/{scene.name}", body))["job_id"]
+    first = await scene.claim()
+    while not (skipped := await runs("skipped")):  # noqa: ASYNC110
+        await asyncio.sleep(0.05)
+    await scene.post(f"jobs/{job}/pause")
+    await scene.report("complete", first)
+    # A page of other jobs lies between the two runs.
+    await kill(scene, 50)
+    missed = skipped[0]["nominal_at"]
+    await scene.post(f"jobs/{job}/backfill", start=missed, until=missed)
+    run = await scene.report("complete", await scene.claim())
+    assert run == skipped[0]["execution_id"]
+
+    await admin.go(f"executions?queue={scene.name}&state=finished")
+    await admin.click("Show more")
+    rows = admin.page.get_by_role("row").filter(has_text=run)
+    await expect(rows).to_contain_text(["succeeded", "skipped"], ignore_case=True)
+
+
 @pytest.mark.parametrize(
     ("options", "report"),
     [

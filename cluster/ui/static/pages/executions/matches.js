@@ -9,7 +9,7 @@ import { hrefWith } from "../../lib/router.js";
 import { dateTime, now } from "../../lib/time.js";
 import { useLayoutEffect, useRef, useState } from "../../vendor/preact-hooks.js";
 import { exportButtons } from "./export.js";
-import { executionTable } from "./results.js";
+import { executionTable, rowKey } from "./results.js";
 import { useSelection } from "./selection.js";
 
 /** @import {Query} from "../../lib/api.js" */
@@ -25,11 +25,9 @@ const MAX_REQUESTS = 10;
  * @param {Api.SearchPage} next
  */
 function joined(page, next) {
-  const byId = new Map(
-    [...page.executions, ...next.executions].map((one) => [one.execution_id, one]),
-  );
+  const rows = new Map([...page.executions, ...next.executions].map((one) => [rowKey(one), one]));
   const history = next.history.state === "complete" ? page.history : next.history;
-  return { ...next, history, executions: [...byId.values()] };
+  return { ...next, history, executions: [...rows.values()] };
 }
 
 /**

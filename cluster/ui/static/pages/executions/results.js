@@ -31,6 +31,14 @@ export function errorText({ error_type, message }) {
   return [error_type, message].filter(Boolean).join(": ");
 }
 
+/**
+ * Tells rows apart. A backfill has the id of the run that was skipped, but is another run.
+ * @param {Api.FoundExecution} execution
+ */
+export function rowKey({ execution_id: id, origin }) {
+  return `${id} ${origin}`;
+}
+
 /** @param {Api.FoundExecution} execution */
 function identity({ execution_id: id, task, job_name, step }) {
   const name = task || job_name || step;
@@ -58,7 +66,7 @@ function content({ summary, state, attempts, reason, waiting_for, parked }) {
 export function executionTable(label, executions, checkbox) {
   const finished = executions.filter((one) => one.finished_at).length;
   const time = finished === executions.length ? "Finished" : finished ? "Finished or due" : "Due";
-  return table(label, executions, (one) => one.execution_id, [
+  return table(label, executions, rowKey, [
     {
       title: "Execution",
       kind: "execution",
