@@ -334,29 +334,9 @@ class InternalError(TimeballError):
 # `StoredValueLost` is not listed: the client raises it itself, when it reads the object store.
 _CLASSES: dict[str, type[TimeballError]] = {
     PROBLEM_PREFIX + kind.code: kind
-    for kind in (
-        InvalidRequest,
-        TooLarge,
-        KeyReused,
-        Unauthenticated,
-        PermissionDenied,
-        NotFound,
-        MethodNotAllowed,
-        NotAcceptable,
-        UnsupportedMediaType,
-        Conflict,
-        LeaseLost,
-        QueueDraining,
-        DuplicateJob,
-        EventsGone,
-        PreconditionFailed,
-        Overloaded,
-        Unavailable,
-        NotCaughtUp,
-        StorageFull,
-        OutcomeUnknown,
-        InternalError,
-    )
+    for base in (TimeballError, InvalidRequest, Conflict)
+    for kind in base.__subclasses__()
+    if kind is not StoredValueLost
 }
 
 

@@ -49,7 +49,6 @@ class AuditCalls(BaseClient):
             consistency: "strong" includes every action that was acknowledged before.
             min_index: Wait until the node has applied the log up to this index.
 
-        Raises:
         """
         query = {"actor": actor, "action": action, "target": target, "queue": queue, "job": job}
         rest = {"at_after": at_after, "at_before": at_before, "limit": page_size}

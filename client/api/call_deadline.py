@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, TypeVar
+
+from timeball.client.transport.scopes import ContextValue
 
 T = TypeVar("T")
 
@@ -48,13 +49,12 @@ def shared_by(method: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]
         # With a deadline each, nested methods could take a multiple of the client's timeout.
         if _active() is not None:
             return await method(*args, **kwargs)
-        outer = _CURRENT.set(deadline := _Deadline())
+        deadline = _Deadline()
         try:
-            return await method(*args, **kwargs)
+            with ContextValue(_CURRENT, deadline):
+                return await method(*args, **kwargs)
         finally:
             deadline.is_active = False
-            with suppress(ValueError):  # an abandoned coroutine is closed in another context
-                _CURRENT.reset(outer)
 
     return call
 
@@ -101,9 +101,5 @@ def hidden_from(sending: Awaitable[T]) -> Awaitable[T]:
 
 
 async def _without_deadline(sending: Awaitable[T]) -> T:
-    outer = _CURRENT.set(None)
-    try:
+    with ContextValue(_CURRENT, None):
         return await sending
-    finally:
-        with suppress(ValueError):
-            _CURRENT.reset(outer)

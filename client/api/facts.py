@@ -13,8 +13,8 @@ from __future__ import annotations
 import functools
 import inspect
 import threading
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import aclosing, contextmanager, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from contextlib import aclosing
 from contextvars import ContextVar
 from dataclasses import dataclass
 from types import SimpleNamespace
@@ -24,6 +24,7 @@ from timeball.client.api import call_deadline
 from timeball.client.definitions.times import Duration
 from timeball.client.errors import Conflict, NotFound
 from timeball.client.runtime.running import ON_CHANGE, calling_execution
+from timeball.client.transport.scopes import ContextValue
 
 Send = Callable[[Sequence[Any], Mapping[str, Any]], Awaitable[Any]]
 """Makes a call with these positional and keyword arguments."""
@@ -185,15 +186,9 @@ async def remembered(read: Read, send: Callable[[], Awaitable[T]]) -> T:
     return cast("T", await context.enqueues().reads().read(read, send))
 
 
-@contextmanager
-def by_handle() -> Iterator[None]:
+def by_handle() -> ContextValue[bool]:
     """Mark reads as those of a handle, which may repeat the outcome of a job that is gone."""
-    outer = BY_HANDLE.set(True)
-    try:
-        yield
-    finally:
-        with suppress(ValueError):  # an abandoned coroutine is closed in another context
-            BY_HANDLE.reset(outer)
+    return ContextValue(BY_HANDLE, True)
 
 
 async def is_own(given: str, owner: str, check: Callable[[], Awaitable[bool]]) -> bool:
@@ -224,12 +219,8 @@ def items_through_log(
 
 async def as_logged(send: Callable[[], Awaitable[T]]) -> T:
     """Make a call whose parts the running execution does not log again."""
-    outer = LOGGED.set(calling_execution())
-    try:
+    with ContextValue(LOGGED, calling_execution()):
         return await send()
-    finally:
-        with suppress(ValueError):  # an abandoned coroutine is closed in another context
-            LOGGED.reset(outer)
 
 
 async def through_log(

@@ -131,6 +131,17 @@ def exit_on_error(*expected: type[Exception]) -> Iterator[None]:
         raise click.ClickException(format_error(error)) from error
 
 
+@contextmanager
+def usage_errors(parameter: str = "") -> Iterator[None]:
+    """Report a ValueError of the block as a usage error, which names `parameter` if it is given."""
+    try:
+        yield
+    except ValueError as error:
+        if parameter:
+            raise click.BadParameter(str(error), param_hint=parameter) from None
+        raise click.UsageError(str(error)) from None
+
+
 def format_error(error: TimeballError) -> str:
     """Format an error as one line, adding field errors that its detail does not mention."""
     fields = [f"{item.field}: {item.detail}" for item in error.errors]
@@ -176,25 +187,20 @@ def _connection(options: dict[str, Any]) -> ConnectionSettings:
     if context.get_parameter_source("urls") is ParameterSource.ENVIRONMENT:
         # Click splits the variable at whitespace, which would break a `dir:PATH` with spaces.
         given = split_variable(os.environ[URLS_VARIABLE])
-    try:
+    with usage_errors("--url"):
         urls = parse_urls(",".join(given))
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--url") from error
     is_default = context.get_parameter_source("urls") is ParameterSource.DEFAULT
     if context.invoked_subcommand is not None:
         is_default = False  # the group makes no call, and its subcommand has its own --url
-    with warnings.catch_warnings(record=True) as caught:
+    with warnings.catch_warnings(record=True) as caught, usage_errors():
         warnings.simplefilter("always")
-        try:
-            settings = resolve(
-                None if is_default else urls,
-                options.get("api_key"),
-                options.get("api_key_file"),
-                options.get("ca_file"),
-                urls_later=bool(context.params.get("modules")),  # they may call `configure`
-            )
-        except ValueError as error:
-            raise click.UsageError(str(error)) from None
+        settings = resolve(
+            None if is_default else urls,
+            options.get("api_key"),
+            options.get("api_key_file"),
+            options.get("ca_file"),
+            urls_later=bool(context.params.get("modules")),  # they may call `configure`
+        )
     for warning in caught:
         output.warn(warning.message)
     return settings

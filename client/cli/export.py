@@ -35,11 +35,6 @@ def json_line(record: msgspec.Struct) -> bytes:
     return msgspec.json.encode(record) + b"\n"
 
 
-def csv_header() -> bytes:
-    """Render the first line of a CSV export."""
-    return csv_line(CSV_COLUMNS)
-
-
 def csv_row(execution: FoundExecution, *, for_terminal: bool) -> bytes:
     """Render an execution and its last attempt. A terminal gets control characters escaped."""
     texts = [as_text(printable(text) if for_terminal else text) for text in _texts(execution)]

@@ -11,7 +11,7 @@ import click
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
-from timeball.client.cli.context import CliContext
+from timeball.client.cli.context import CliContext, take
 from timeball.client.cli.options import combined, option
 from timeball.client.errors import InvalidRequest, NotFound, TimeballError
 from timeball.client.messages import MAX_BATCH, JobView, LimitView, QueueDetails
@@ -104,12 +104,8 @@ def warn_of_short_schedules(cli: CliContext, schedules: Sequence[str]) -> None:
 
 
 async def _similar_schedules(client: Client, name: str) -> Sequence[str]:
-    found: list[str] = []
-    async for each in client.schedules(search=name, outcomes=0, page_size=_SIMILAR):
-        found.append(each.name or "")
-        if len(found) == _SIMILAR:
-            break
-    return found
+    found = await take(client.schedules(search=name, outcomes=0, page_size=_SIMILAR), _SIMILAR)
+    return [each.name or "" for each in found]
 
 
 async def _full_names(client: Client, name: str, similar: _FindSimilar) -> str:

@@ -2,15 +2,18 @@
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
+from msgspec import Meta
 
 from timeball.client.messages.base import (
+    MAX_BATCH,
     ActiveStateName,
     Answer,
     EndedStateName,
     ExecutionStateName,
+    Request,
 )
 from timeball.client.messages.jobs import Paused
 from timeball.client.messages.named_limits import LimitUses, LimitWait
@@ -344,3 +347,30 @@ class Statistics(Answer, frozen=True, kw_only=True):
     applied_index: int
     warnings: list[str] = msgspec.field(default_factory=list)
     """Input that was accepted but probably does not mean what was intended."""
+
+
+class WaitTarget(Request, frozen=True):
+    """The end of an execution or a workflow, or with `message_id` an execution's reply."""
+
+    execution_id: str = ""
+    message_id: str | None = None
+    workflow_id: str = ""
+
+
+class WaitCheck(Request, frozen=True):
+    """Asks which of these waits are over."""
+
+    waits: Annotated[list[WaitTarget], Meta(max_length=MAX_BATCH)]
+
+
+class ReadyWait(Answer, frozen=True):
+    """A wait that may be over, by its place in the request. Without `execution`, read it."""
+
+    index: int
+    execution: ExecutionView | None = None
+
+
+class ReadyWaits(Answer, frozen=True):
+    """The waits that may be over. All others go on."""
+
+    ready: list[ReadyWait]

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import atexit
 import functools
 import inspect
 import logging
+import os
 import sys
+import threading
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -114,3 +117,26 @@ def warn_of_repeated_put() -> None:
         "put_schedule has repeated a schedule that has ended, so nothing runs. To begin another "
         "round, call delete_schedule first, or give the schedule a new `start`"
     )
+
+
+def soon_or_at_exit(action: Callable[[], None], delay_s: float) -> None:
+    """Postpone a call, such as a warning that the program's next lines may make needless.
+
+    It is made once: in another thread after the delay, or when the process exits before.
+    """
+    pid = os.getpid()
+    first = threading.Lock()
+
+    def call_once() -> None:
+        # A forked child inherits the exit handlers.
+        if os.getpid() == pid and first.acquire(blocking=False):
+            action()
+
+    timer = threading.Timer(delay_s, call_once)
+    timer.daemon = True
+    try:
+        timer.start()
+    except RuntimeError:  # the process is exiting, or can have no more threads
+        action()
+    else:
+        atexit.register(call_once)

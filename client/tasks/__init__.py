@@ -11,35 +11,20 @@
 The job's payload is an `Envelope`, which programs in other languages can also create.
 """
 
-from timeball.client.tasks.app import App
-from timeball.client.tasks.arguments import InvalidArguments
-from timeball.client.tasks.batch import BatchTask
-from timeball.client.tasks.decorator import task
-from timeball.client.tasks.definition import Task
-from timeball.client.tasks.endings import Ending
-from timeball.client.tasks.envelope import Envelope, envelope_of
-from timeball.client.tasks.prepared import PreparedCall
-from timeball.client.tasks.results import SyncTaskJob, TaskFailed, TaskJob
-from timeball.client.tasks.routing import TaskRoute, UnknownTask
-from timeball.client.tasks.running import Running
-from timeball.client.tasks.schedule_handles import SyncTaskSchedule, TaskSchedule
-
-__all__ = [
-    "App",
-    "BatchTask",
-    "Ending",
-    "Envelope",
-    "InvalidArguments",
-    "PreparedCall",
-    "Running",
-    "SyncTaskJob",
-    "SyncTaskSchedule",
-    "Task",
-    "TaskFailed",
-    "TaskJob",
-    "TaskRoute",
-    "TaskSchedule",
-    "UnknownTask",
-    "envelope_of",
-    "task",
-]
+from timeball.client.tasks.app import App as App
+from timeball.client.tasks.arguments import InvalidArguments as InvalidArguments
+from timeball.client.tasks.batch import BatchTask as BatchTask
+from timeball.client.tasks.decorator import task as task
+from timeball.client.tasks.definition import Task as Task
+from timeball.client.tasks.endings import Ending as Ending
+from timeball.client.tasks.envelope import Envelope as Envelope
+from timeball.client.tasks.envelope import envelope_of as envelope_of
+from timeball.client.tasks.prepared import PreparedCall as PreparedCall
+from timeball.client.tasks.results import SyncTaskJob as SyncTaskJob
+from timeball.client.tasks.results import TaskFailed as TaskFailed
+from timeball.client.tasks.results import TaskJob as TaskJob
+from timeball.client.tasks.routing import TaskRoute as TaskRoute
+from timeball.client.tasks.routing import UnknownTask as UnknownTask
+from timeball.client.tasks.running import Running as Running
+from timeball.client.tasks.schedule_handles import SyncTaskSchedule as SyncTaskSchedule
+from timeball.client.tasks.schedule_handles import TaskSchedule as TaskSchedule

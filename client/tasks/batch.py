@@ -54,11 +54,7 @@ from timeball.client.messages.validation import suggestion
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.endings import reaction_arguments
 from timeball.client.tasks.envelope import envelope_of
-from timeball.client.tasks.step_arguments import (
-    decode_with_parents,
-    read_parents,
-    read_parents_blocking,
-)
+from timeball.client.tasks.step_arguments import decode_with_parents, read_parents
 from timeball.client.tasks.tenants import TenantArgument
 from timeball.client.values.annotations import Unresolved, fields_of, members, resolve, signature_of
 from timeball.client.values.equality import own_verdict
@@ -199,7 +195,7 @@ class BatchTask(Task[[T], R]):
             return await reaction_arguments(self, envelope, job, blocking=blocking)
         if INPUTS not in envelope.args or job.step is None:
             return self._parameters.decode(envelope.args, envelope.types)
-        parents = read_parents_blocking(job) if blocking else await read_parents(job)
+        parents = await read_parents(job, blocking=blocking)
         return decode_with_parents(self._parameters, envelope, copy.deepcopy(parents))
 
     async def _results(

@@ -186,11 +186,6 @@ class PeriodicTasks:
         return None
 
 
-def job_name(task: Task[..., Any]) -> str:
-    """Return the name of a periodic task's job."""
-    return name_of(_queue_of(task), task.name)
-
-
 def declared_names(apps: Iterable[App]) -> set[str]:
     """Return the names of the schedules that these apps have now."""
     return {name for app in apps for task in list(app.tasks.values()) for name in _job_names(task)}

@@ -125,33 +125,27 @@ class TaskSchedule(_Schedule):
     """Like `SyncTaskSchedule`, from `aget_schedule` or `alist_schedules`. Await its methods."""
 
     async def pause(self, reason: str = "", *, until: Time | timedelta | None = None) -> None:
-        """Start no further runs before `resume` or `until`. One that is due or running goes on.
-
-        A `timedelta` counts from now.
-        """
+        """Like `SyncTaskSchedule.pause`."""
         await self._pause(reason, until)
 
     async def resume(self, missed: MissedInPause = "skip") -> None:
-        """End a pause. With "catch_up", the schedule treats the pause like an outage."""
+        """Like `SyncTaskSchedule.resume`."""
         await self._resume(missed)
 
     async def skip(self, at: Time) -> None:
-        """Skip the run at `at`, which is `next_at`. A second call with that time does nothing.
-
-        Raises `Conflict` for a time that is neither the next one nor in `skipped`.
-        """
+        """Like `SyncTaskSchedule.skip`."""
         self._update(await self._client.skip(self.job_id, at))
 
     async def skip_next(self) -> None:
-        """Skip the run at `next_at`, which moves on. It does not count towards `max_runs`."""
+        """Like `SyncTaskSchedule.skip_next`."""
         self._update(await self._client.skip_next(self.job_id))
 
     async def unskip(self) -> None:
-        """Undo all skips, so that the times in `skipped` get their runs."""
+        """Like `SyncTaskSchedule.unskip`."""
         self._update(await self._client.unskip(self.job_id))
 
     async def trigger(self) -> JobTriggered:
-        """Run it once now, even if it is paused. The status is "skipped" if `overlap` forbids."""
+        """Like `SyncTaskSchedule.trigger`."""
         return await self._client.trigger_job(self.job_id)
 
 

@@ -17,7 +17,6 @@ from typing import Any
 import msgspec
 
 from timeball.client.api.client import Client
-from timeball.client.api.sync_client import run_sync
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionContext, NonRetryable
 from timeball.client.messages import ParentResult, ResultTypes, split_result
@@ -36,20 +35,12 @@ _Run = tuple[int, str, str]
 _Described = dict[str, list[_Run]]
 
 
-async def read_parents(context: ExecutionContext) -> list[ParentResult]:
+async def read_parents(context: ExecutionContext, *, blocking: bool) -> list[ParentResult]:
     """Return the results that came with the delivery, or read them if they were too large."""
     assert context.step is not None
     if context.step.parents is not None:
         return context.step.parents
-    return await fetch_parents(context, context.execution_id, blocking=False)
-
-
-def read_parents_blocking(context: ExecutionContext) -> list[ParentResult]:
-    """Like `read_parents`, in a thread or process."""
-    assert context.step is not None
-    if context.step.parents is not None:
-        return context.step.parents
-    return run_sync(fetch_parents(context, context.execution_id, blocking=True))
+    return await fetch_parents(context, context.execution_id, blocking=blocking)
 
 
 async def fetch_parents(

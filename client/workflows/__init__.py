@@ -9,12 +9,8 @@ A result is passed only where an argument names it, so a task's signature is the
 outside a workflow, and a type checker verifies each edge. See docs/guides/workflows.md.
 """
 
-from timeball.client.workflows.steps import Step
-from timeball.client.workflows.workflow import (
-    SyncWorkflowRun,
-    Workflow,
-    WorkflowFailed,
-    WorkflowRun,
-)
-
-__all__ = ["Step", "SyncWorkflowRun", "Workflow", "WorkflowFailed", "WorkflowRun"]
+from timeball.client.workflows.steps import Step as Step
+from timeball.client.workflows.workflow import SyncWorkflowRun as SyncWorkflowRun
+from timeball.client.workflows.workflow import Workflow as Workflow
+from timeball.client.workflows.workflow import WorkflowFailed as WorkflowFailed
+from timeball.client.workflows.workflow import WorkflowRun as WorkflowRun

@@ -1,4 +1,4 @@
-"""The commands that cancel, retry or hurry one execution. The last two also take filters."""
+"""Commands that cancel, pause, resume, retry or hurry one execution. The last two take filters."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from timeball.client.api.wait_reasons import known_reason
 from timeball.client.cli import output
 from timeball.client.cli.commands import bulk
 from timeball.client.cli.context import CliContext, with_client
-from timeball.client.cli.options import flag
-from timeball.client.messages import ENDED, ExecutionCancelResult, ExecutionDue
+from timeball.client.cli.options import flag, option
+from timeball.client.messages import ENDED, ExecutionCancelResult, ExecutionDue, PauseChanged
 from timeball.client.runtime.logs import printable
 
 optional_id = click.argument("given", metavar="[ID]", required=False)
@@ -78,6 +78,38 @@ def retry(cli: CliContext, /, given: str | None, filters: dict[str, Any], flags:
         lambda client: client.retry_execution(given),
         lambda result: f"execution {result.execution_id} is retried",
     )
+
+
+@click.command()
+@click.argument("execution_id")
+@option("--reason", "Note to show with the paused execution.", default="")
+@with_client
+def pause(cli: CliContext, execution_id: str, reason: str) -> None:
+    """Pause a one-time job, or one run of a schedule.
+
+    No further attempt starts. A running durable task stops before its next checkpoint, and any
+    other task finishes its attempt. Messages are kept.
+    """
+    changed = cli.call(lambda client: client.pause_execution(execution_id, reason=reason))
+    _show_pause(cli, changed, "is paused", "was already paused")
+
+
+@click.command()
+@click.argument("execution_id")
+@with_client
+def resume(cli: CliContext, execution_id: str) -> None:
+    """Let a paused execution go on."""
+    changed = cli.call(lambda client: client.resume_execution(execution_id))
+    _show_pause(cli, changed, "is resumed", "was not paused")
+
+
+def _show_pause(cli: CliContext, response: PauseChanged, changed: str, unchanged: str) -> None:
+    subject = f"execution {response.execution_id}"
+    # The API reports this as a status, but a script must learn that nothing was changed.
+    if response.status == "finished":
+        raise click.ClickException(f"{subject} has ended, or is cancelled")
+    outcome = changed if response.status == "changed" else unchanged
+    cli.show(response, lambda _: f"{subject} {outcome}")
 
 
 def reject_filters(filters: dict[str, Any], flags: set[str]) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from contextlib import aclosing
 from typing import Any, NamedTuple
 
@@ -14,7 +13,7 @@ from msgspec.structs import replace
 from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, with_client
-from timeball.client.cli.options import duration_option, flag, option
+from timeball.client.cli.options import combined, duration_option, flag, option
 from timeball.client.cli.options.documents import read_json
 from timeball.client.messages import (
     MAX_BATCH,
@@ -109,19 +108,14 @@ def _short(value: Any) -> str:
     return text if len(text) <= _MAX_VALUE_CHARS else text[: _MAX_VALUE_CHARS - 1] + "…"
 
 
-def _message_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the arguments and options of `send` and `ask`."""
-    for decorate in (
-        option("--message-id", "An execution accepts each id once. Default: random."),
-        option("--queue", "With --by-key: the job's queue, if the key's scope is the queue."),
-        flag("--by-key", "EXECUTION is the idempotency key of its job."),
-        option("--value", "The message's value: JSON, @FILE, or @- for standard input."),
-        click.argument("name"),
-        click.argument("execution"),
-    ):
-        # Decorators apply from the bottom up, so the list is in reverse order.
-        command = decorate(command)
-    return command
+_message_options = combined(
+    click.argument("execution"),
+    click.argument("name"),
+    option("--value", "The message's value: JSON, @FILE, or @- for standard input."),
+    flag("--by-key", "EXECUTION is the idempotency key of its job."),
+    option("--queue", "With --by-key: the job's queue, if the key's scope is the queue."),
+    option("--message-id", "An execution accepts each id once. Default: random."),
+)
 
 
 def _message(execution: str, value: str | None, by_key: bool, **options: Any) -> dict[str, Any]:
@@ -270,6 +264,9 @@ def stream(
                     is_mid_line = is_mid_line if entry.discard else not text.endswith("\n")
 
     cli.call(print_items)
+
+
+COMMANDS = (send, ask, end_sleep, continue_execution, stream)
 
 
 def _format_entry(entry: StreamEntry, as_json: bool, is_mid_line: bool) -> str:

@@ -10,7 +10,7 @@ import msgspec
 from timeball.client.api.client import Client
 from timeball.client.api.wait_reasons import known_reason
 from timeball.client.cli import output
-from timeball.client.cli.commands import actions, checkpoints, pauses
+from timeball.client.cli.commands import actions, checkpoints
 from timeball.client.cli.commands.history import export, search
 from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
 from timeball.client.cli.execution_views import (
@@ -33,16 +33,9 @@ def execution() -> None:
     """Inspect executions (the individual runs of jobs), and send messages to them."""
 
 
-execution.add_command(search)
-execution.add_command(export)
-execution.add_command(checkpoints.send)
-execution.add_command(checkpoints.ask)
-execution.add_command(checkpoints.end_sleep)
-execution.add_command(checkpoints.continue_execution)
-execution.add_command(actions.cancel)
-execution.add_command(pauses.pause)
-execution.add_command(pauses.resume)
-execution.add_command(checkpoints.stream)
+_GENERAL = (search, export, actions.cancel, actions.pause, actions.resume)
+for _command in (*_GENERAL, *checkpoints.COMMANDS):
+    execution.add_command(_command)
 
 
 @execution.command()

@@ -14,6 +14,7 @@ from timeball.client.cli.context import (
     CliContext,
     connection_options,
     exit_on_error,
+    usage_errors,
     with_client,
     with_reading_client,
 )
@@ -212,9 +213,7 @@ def deliver(
     from timeball.client.notifications import delivery_tasks
     from timeball.client.worker import WorkerStartError, run_worker
 
-    try:
+    with usage_errors():
         tasks = [task for queue in dict.fromkeys(queues) for task in delivery_tasks(queue)]
-    except ValueError as error:
-        raise click.UsageError(str(error)) from None
     with exit_on_error(WorkerStartError):
         run_worker(tasks, urls=connection, health=health, log_format=log_format)

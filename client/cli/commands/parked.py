@@ -6,11 +6,16 @@ from typing import Any
 
 import click
 
-from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.commands import bulk
 from timeball.client.cli.commands.actions import optional_id, reject_filters
-from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
+from timeball.client.cli.context import (
+    CliContext,
+    limit_option,
+    take,
+    with_client,
+    with_reading_client,
+)
 from timeball.client.cli.options import execution_filters, flag, option
 from timeball.client.messages import FoundExecution
 
@@ -34,15 +39,9 @@ def parked() -> None:
 def list_runs(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """List parked runs, newest first. `execution get` shows the whole reason of one."""
 
-    async def read(client: Client) -> list[FoundExecution]:
-        found = []
-        async for one in client.search_executions(state="parked", **filters):
-            found.append(one)
-            if len(found) > limit:
-                break
-        return found
-
-    found = cli.call(read)
+    found = cli.call(
+        lambda client: take(client.search_executions(state="parked", **filters), limit + 1)
+    )
     cli.show(found[:limit], _table)
     if len(found) > limit:
         output.note("There are more. Raise --limit, or add a filter.")

@@ -11,7 +11,7 @@ import msgspec
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
-from timeball.client.cli.context import CliContext, with_client
+from timeball.client.cli.context import CliContext, usage_errors, with_client
 from timeball.client.cli.execution_views import payload_of, show_sensitive_option
 from timeball.client.cli.options import flag, option
 from timeball.client.definitions.sensitive import arguments_in, masked_payload
@@ -35,10 +35,8 @@ def use_store(setting: str | None) -> None:
         # The client takes no store as an argument: `configured_store` reads this variable.
         os.environ[STORE_VARIABLE] = setting
     # This reads the setting now, so that an invalid one is a usage error before any request.
-    try:
+    with usage_errors():
         configured_store()
-    except ValueError as error:
-        raise click.UsageError(str(error)) from None
 
 
 @store.command()
@@ -127,7 +125,7 @@ def reset(cli: CliContext, /) -> None:
 
     A copy of all objects needs no reset. The next worker that starts decides for its queues.
     """
-    cli.run(lambda client: client.reset_stores(), _format_reset)
+    cli.run(Client.reset_stores, _format_reset)
 
 
 def _format_reset(result: StoreUses) -> str:

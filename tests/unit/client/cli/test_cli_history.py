@@ -33,7 +33,7 @@ def exported(text, *, for_terminal=False):
     attempt = ATTEMPT | dict.fromkeys(("worker", "error_type", "message"), text)
     fields = EXECUTION | dict.fromkeys(TEXT_COLUMNS, text) | {"attempts": [attempt], "result": -5}
     line = export.csv_row(msgspec.convert(fields, FoundExecution), for_terminal=for_terminal)
-    [row] = csv.DictReader(io.StringIO((export.csv_header() + line).decode(), newline=""))
+    [row] = csv.DictReader(io.StringIO(line.decode(), newline=""), export.CSV_COLUMNS)
     assert row["result"] == "'-5"
     return {row[name] for name in TEXT_COLUMNS}
 

@@ -10,7 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from timeball.client import Cron, Every, Worker, current_execution, task
-from timeball.client.tasks.periodic import PeriodicTasks, job_name
+from timeball.client.definitions.job_names import name_of
+from timeball.client.tasks.periodic import PeriodicTasks
 from timeball.client.testing import VirtualCluster
 
 HOURLY, DAILY = Cron("0 * * * *"), Cron("0 3 * * *")
@@ -312,7 +313,7 @@ async def test_worker_that_starts_during_an_outage_declares_its_schedules_afterw
 async def test_every_task_name_maps_to_a_distinct_job_name(cluster):
     names = ["größe", "grüße", "x" * 100, "x" * 101]
     tasks = [task(name=name, schedule=HOURLY)(lambda: None) for name in names]
-    assert await declare(cluster, tasks) == [(job_name(each), "created") for each in tasks]
+    assert await declare(cluster, tasks) == [(name_of("default", x), "created") for x in names]
 
 
 def application(queue, *, periodic=True):
