@@ -16,8 +16,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from yarl import URL
-
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.messages.validation import decode_text
 from timeball.client.runtime import django_project
@@ -25,6 +23,7 @@ from timeball.client.runtime.dev_ports import is_dev_worker, project_urls
 from timeball.client.runtime.directory_layout import SCHEME, is_directory, parse_directory
 from timeball.client.runtime.mistakes import caller_level
 from timeball.client.transport.flow import Secret
+from timeball.client.transport.http1 import split_url
 from timeball.client.transport.tls import TrustStore
 
 DEFAULT_URLS = ("http://127.0.0.1:7001", "http://127.0.0.1:7002", "http://127.0.0.1:7003")
@@ -285,7 +284,7 @@ def _check_url(base: str) -> None:
         raise ValueError("a node URL must not contain a user name or password")
     shown = _masked(base)
     try:
-        url = URL(base)
+        url = split_url(base)
         host = (url.raw_host or "").encode("idna")
     except ValueError:
         raise ValueError(f"the URL {shown!r} has an invalid host or port") from None
@@ -371,7 +370,7 @@ def _trust_store(ca_file: FilePath | None, environ: Mapping[str, str]) -> TrustS
 
 
 def _warn_if_unencrypted(bases: Sequence[str]) -> None:
-    urls = {base: URL(base) for base in bases if not is_directory(base)}
+    urls = {base: split_url(base) for base in bases if not is_directory(base)}
     exposed = [
         base for base, url in urls.items() if url.scheme == "http" and not _is_loopback(url.host)
     ]
@@ -386,7 +385,7 @@ def _warn_if_unencrypted(bases: Sequence[str]) -> None:
 
 def is_local(urls: Sequence[str]) -> bool:
     """Return whether all nodes are on this machine."""
-    return all(_is_loopback(URL(base).host) for base in urls)
+    return all(_is_loopback(split_url(base).host) for base in urls)
 
 
 def _is_loopback(host: str | None) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import sys
 import textwrap
 from collections.abc import Callable, Iterable, Sequence
@@ -58,6 +57,8 @@ def table(
         return "no results"
     columns = [Column(heading, cells) for heading, *cells in zip(headings, *lines, strict=True)]
     if width is None and sys.stdout.isatty():
+        import shutil  # slow to import
+
         width = shutil.get_terminal_size().columns
     if width is not None:
         columns = fit(columns, width, optional)

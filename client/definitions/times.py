@@ -18,7 +18,6 @@ from typing import Any, TypeVar, get_args, get_origin
 import msgspec
 from msgspec import UNSET
 
-from timeball.client.definitions.cron_dialects import refuse_quartz_days
 from timeball.client.definitions.named_limits import Limit
 from timeball.client.definitions.schedule_zones import with_zone
 from timeball.client.errors import InvalidRequest
@@ -242,6 +241,8 @@ def _reaction(value: Any, field: str) -> Any:
 def _expression(value: Any, field: str) -> Any:
     if not isinstance(value, str):
         return value
+    from timeball.client.definitions.cron_dialects import refuse_quartz_days  # slow to import
+
     refuse_quartz_days(value, field)
     if hint := expression_hint(value, field):
         warn_of_mistake(f"{field}: {hint}", category=ScheduleWarning)

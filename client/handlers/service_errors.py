@@ -11,7 +11,6 @@ import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from email.utils import parsedate_to_datetime
 from socket import gaierror
 
 from timeball.client.handlers.context import RETRY_AFTER_MARK, NonRetryable, RetryLater
@@ -174,6 +173,9 @@ def _retry_after_s(headers: Mapping[str, str]) -> float | None:
     with suppress(KeyError, ValueError):
         return float(headers["retry-after"])
     with suppress(KeyError, ValueError, OverflowError):
-        date = parsedate_to_datetime(headers["retry-after"])
+        text = headers["retry-after"]
+        from email.utils import parsedate_to_datetime  # slow to import
+
+        date = parsedate_to_datetime(text)
         return (date.replace(tzinfo=date.tzinfo or UTC) - datetime.now(UTC)).total_seconds()
     return None

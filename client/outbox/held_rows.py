@@ -7,7 +7,6 @@ So each such commit copies its rows to a table in memory, which stands in for th
 
 from __future__ import annotations
 
-import sqlite3
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
@@ -50,6 +49,8 @@ def _link_of(database: Database) -> Link | None:
 
 
 def _in_memory() -> Link:
+    import sqlite3  # slow to import
+
     connection = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
     lock = threading.Lock()
 

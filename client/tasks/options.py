@@ -105,13 +105,6 @@ class TaskOptions(_JobOptions, CreateKeywords, total=False):
     """The options of all jobs of a task."""
 
 
-class CallOptions(TaskOptions, total=False):
-    """The options of `with_options`."""
-
-    delay: timedelta | None
-    run_at: datetime | None
-
-
 class RunSettings(_OtherRunSettings, total=False):
     """The arguments of `@task` that say how the function runs, which `Task` takes one by one."""
 

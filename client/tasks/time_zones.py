@@ -10,7 +10,6 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 
 from msgspec.structs import replace
 
-from timeball.client.definitions.cron_dialects import zone_suggestion
 from timeball.client.definitions.schedule_zones import lacks_zone, with_zone
 from timeball.client.definitions.times import normalized
 from timeball.client.errors import InvalidRequest
@@ -36,6 +35,8 @@ def checked_zone(zone: str | tzinfo | None, app: str) -> str | None:
         known = available_timezones()
         if isinstance(zone, str) and not known:  # this host has no zone data, but the nodes do
             return zone
+        from timeball.client.definitions.cron_dialects import zone_suggestion  # slow to import
+
         hint = zone_suggestion(zone, frozenset(known)) if isinstance(zone, str) else ""
         raise ValueError(
             f"app {app!r}: time_zone takes a name such as 'Europe/Berlin', got {zone!r}{hint}"

@@ -6,11 +6,9 @@ import math
 import ssl
 import time
 from collections.abc import Sequence
-from email.utils import mktime_tz, parsedate_tz
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import httptools
-from yarl import URL
 
 from timeball import _names
 from timeball._names import AddressInfo
@@ -21,6 +19,9 @@ from timeball.client.transport.flow import NoReply, Reply, Send
 from timeball.client.transport.injected import raise_if_injected
 from timeball.client.transport.tls import TrustStore
 
+if TYPE_CHECKING:
+    from yarl import URL
+
 MAX_RESPONSE_BYTES = 128 * 1024 * 1024
 """Largest response: a claim with a full table of checkpoints is about 20 MiB, and more in JSON."""
 MAX_HEAD_BYTES = 256 * 1024
@@ -28,6 +29,13 @@ CONNECT_TIMEOUT_MS = 1_000
 MAX_IDLE_S = 15.0
 """A connection that was idle for longer is not reused: a firewall may have dropped it silently."""
 _AVOIDED_ADDRESSES = 16
+
+
+def split_url(text: str) -> URL:
+    """Split a URL. Raises ValueError."""
+    from yarl import URL  # slow to import
+
+    return URL(text)
 
 
 class Endpoint(NamedTuple):
@@ -44,7 +52,7 @@ class Endpoint(NamedTuple):
     def parse(cls, base: str) -> Endpoint:
         """Parse a URL that `parse_urls` has accepted."""
         # A directory's node is reached through a socket file, but HTTP/1.1 requires a `Host`.
-        url = URL("http://localhost" if is_directory(base) else base)
+        url = split_url("http://localhost" if is_directory(base) else base)
         assert url.raw_host is not None, "checked by parse_urls"
         assert url.port is not None, "http and https have default ports"
         # `Response` cannot decompress, so a proxy is asked not to compress.
@@ -211,7 +219,7 @@ class Response:
 
 def _delay_s(retry_after: bytes, date: bytes) -> str:
     """Return `Retry-After` in seconds; it may be an HTTP date (RFC 9110, section 10.2.3)."""
-    until_s = _epoch_s(retry_after)
+    until_s = None if retry_after.strip().isdigit() else _epoch_s(retry_after)
     if until_s is None:
         return retry_after.decode("latin-1").strip()
     # The response's own `Date` is preferred, because this machine's clock may differ.
@@ -219,6 +227,8 @@ def _delay_s(retry_after: bytes, date: bytes) -> str:
 
 
 def _epoch_s(date: bytes) -> int | None:
+    from email.utils import mktime_tz, parsedate_tz  # slow to import
+
     try:
         parsed = parsedate_tz(date.decode("latin-1"))
         return None if parsed is None else mktime_tz(parsed)

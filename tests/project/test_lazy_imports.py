@@ -10,6 +10,7 @@ import timeball.client
 WORKER = ["timeball.client.worker", "timeball.client.runners", "multiprocessing"]
 SERVER = ["timeball.cluster", "aiohttp", "cryptography"]
 RARELY_NEEDED = ["configparser", "difflib", "importlib.metadata", "pickle", "pkgutil", "tempfile"]
+AT_FIRST_USE = ["yarl", "email.utils", "sqlite3", "timeball.client.cron"]
 FOR_TASKS = [f"timeball.client.{name}" for name in ("tasks", "handlers", "outbox", "values")]
 FRAMEWORKS = ["pydantic_ai", "agents", "openai", "langchain", "langchain_core", "langgraph"]
 
@@ -25,11 +26,18 @@ FRAMEWORKS = ["pydantic_ai", "agents", "openai", "langchain", "langchain_core", 
         (
             "from timeball import App, NotFound, Outbox, Retry, Workflow, configure, task\n"
             "@App('shop').task\ndef add(a: int, b: int) -> int: ...\nadd.envelope(1, 2)",
-            [*WORKER, *SERVER, *RARELY_NEEDED, "timeball.client.handlers.process_pool", "click"],
+            [
+                *WORKER,
+                *SERVER,
+                *RARELY_NEEDED,
+                *AT_FIRST_USE,
+                "timeball.client.handlers.process_pool",
+                "click",
+            ],
         ),
         (
             "from timeball.client.cli import main; main.get_command(None, 'job')",
-            [*WORKER, *SERVER, *FOR_TASKS, "importlib.metadata"],
+            [*WORKER, *SERVER, *FOR_TASKS, *AT_FIRST_USE, "importlib.metadata"],
         ),
         ("from timeball.client.cli import main; main.get_command(None, 'worker')", SERVER),
         (

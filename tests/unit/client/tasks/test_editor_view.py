@@ -20,7 +20,7 @@ def keywords_of(function):
         (get_overloads(App.task)[1], App.task, "OtherTaskOptions", "TaskKeywords"),
         (get_overloads(task)[1], task, "OtherTaskOptions", "TaskKeywords"),
         (App.__init__, App, "OtherDefaults", "TaskDefaults"),
-        (Task.with_options, Task.with_options, "OtherCallOptions", "CallOptions"),
+        (Task.with_options, Task.with_options, "OtherCallOptions", "TaskOptions"),
     ],
 )
 def test_common_options_come_first_with_help_and_the_rest_type_check(
@@ -31,6 +31,7 @@ def test_common_options_come_first_with_help_and_the_rest_type_check(
     assert [name for name in named if f" {name}: " not in described.__doc__] == []
     typed = {*named, *getattr(options, others).__annotations__}
     assert getattr(options, accepted).__annotations__.keys() <= typed
+    assert shown is not Task.with_options or set(options.CALL_ONLY) <= typed
 
 
 @pytest.mark.parametrize("name", ["queue", "priority", "tags", "concurrency_key"])
