@@ -33,7 +33,7 @@ from timeball.client.agents.named_limits import ModelLimits
 from timeball.client.api.current import working_with
 from timeball.client.messages import Batch, NewTaskJob
 from timeball.client.runners.job_command import Command
-from timeball.client.tasks.options import CallOptions, TaskKeywords
+from timeball.client.tasks.options import CALL_ONLY, TaskKeywords
 from timeball.cluster.api.routes import ENDPOINTS
 
 SECRET = {
@@ -97,7 +97,7 @@ WITHOUT_TEXT = (
 
 
 def test_every_option_is_covered_or_cannot_have_an_argument():
-    names = {*CallOptions.__annotations__, *TaskKeywords.__annotations__}
+    names = {*CALL_ONLY, *TaskKeywords.__annotations__}
     names.update(NewTaskJob.__struct_fields__)
     for function in (app.task, app.batch, pay.with_options):
         parameters = inspect.signature(function).parameters.values()
