@@ -117,8 +117,9 @@ class Relay:
                     continue
                 if time_s >= report_s:
                     backlog.report(sender)
-                    # A report lists all rows that wait, so it gets at most half of the time.
-                    report_s = 2 * time.monotonic() - time_s
+                    # A report lists all rows that wait, so sending gets as much time again. But
+                    # the leader takes a relay that is silent for long for one that has stopped.
+                    report_s = time.monotonic() + min(time.monotonic() - time_s, _TEND_S)
                 self._tend(table, sender)
                 tend_s = time.monotonic() + _TEND_S
             if not sender.send():

@@ -21,7 +21,7 @@ from support.api_keys import ADMIN, APP, ON_CALL, WORKER
 from support.personal_data import backup_contains, contains
 from support.real_clusters import RealCluster
 
-JOBS = int(os.environ.get("FLOOD_JOBS", "3000"))
+JOBS = int(os.environ.get("FLOOD_JOBS", "20000"))
 TENANTS = int(os.environ.get("FLOOD_TENANTS", "30"))
 SLOTS = 4
 RELAY_S = 3
@@ -105,6 +105,12 @@ def waits_for_flood(runs, commits):
     return waits
 
 
+async def records_of(client, tenant):
+    """Memory and the archive list them in different orders."""
+    found = await client.erase_jobs(tenant=tenant, dry_run=True)
+    return sorted(found.erased), found.unfinished, found.uncertain, found.warnings
+
+
 async def test_flood_delays_nobody_and_leaves_no_trace(database, tmp_path):
     (tmp_path / "cluster").mkdir()
     cluster = RealCluster.in_directory(tmp_path / "cluster")
@@ -124,7 +130,7 @@ async def test_flood_delays_nobody_and_leaves_no_trace(database, tmp_path):
         assert max(waits) <= 1 + SLOTS * (1 + RELAY_S)
         await until(lambda: not site.rows("state = 'pending'"))
         others = [x for x in site.runs() if x[0] != "flood"]
-        kept = await client.erase_jobs(tenant="kept", dry_run=True)
+        kept = await records_of(client, "kept")
 
         started = await client.start_bulk("cancel", tenant="flood")
         await cluster.kill(former_leader := await cluster.leader())
@@ -151,7 +157,7 @@ async def test_flood_delays_nobody_and_leaves_no_trace(database, tmp_path):
         files = [path for path in (tmp_path / "cluster").rglob("*") if path.is_file()]
         assert [path for path in files if contains(path.read_bytes(), SECRET)] == []
         assert site.rows("body IS NOT NULL") == 0
-        assert await client.erase_jobs(tenant="kept", dry_run=True) == kept
+        assert await records_of(client, "kept") == kept
         left = [each async for each in client.search_executions(state="succeeded")]
         assert {int(each.job_id) for each in left} == {job for _, job, _ in others}
 
