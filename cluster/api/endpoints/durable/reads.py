@@ -48,8 +48,8 @@ _CONTAINS = Parameter("contains", str, "Only those whose name contains this text
     "/v1/executions/{execution_id}/delivery",
     summary="Get an execution as a worker would, without a lease",
     description="""
-    This serves dry replays. The response is 403 if the execution has called or awaited a job that
-    the API key may not see. Sensitive arguments are as in `GET /v1/jobs/{job_id}`.
+    This serves dry replays. The response is 403 if the execution has used a job that the API key's
+    queues may not include. Sensitive arguments are as in `GET /v1/jobs/{job_id}`.
     """,
     permission=permissions.READ,
     parameters=(PREFER_SENSITIVE,),
@@ -64,10 +64,8 @@ async def get_delivery(call: ApiCall) -> messages.Delivery:
     durable = None
     if execution.table is not None:
         # Other views hide such a checkpoint's outcome, but a replay without it would go wrong.
-        if hides_outcomes(call, execution.table):
-            raise PermissionDenied(
-                "it has called or awaited a job in a queue that this API key lacks"
-            )
+        if call.scope is not None and hides_outcomes(call, execution.table):
+            raise PermissionDenied("it has used another job, whose queue this API key may lack")
         durable = delivered_table(execution, form, call.services.now_ms(), call)
     step = None
     if (place := state.workflows.steps_by_job.get(job.id)) is not None:

@@ -138,3 +138,19 @@ async def test_run_with_a_child_that_the_key_may_not_see_is_unchecked(history_no
     await (task := release(without_one, queue="mail")).submit(admin, 1)
     await (await Run.claim(admin)).wait_for("pay", "call", job=NewJob(queue="payments"))
     assert "unchecked: the run cannot be read" in await findings(reader, task)
+
+
+@virtual
+async def test_run_that_has_read_a_job_is_replayed_unless_the_key_is_limited(history_nodes):
+    other = release(without_one, App("bank"), name="pay", queue="payments")
+
+    async def reading():
+        await (await other.aenqueue(1)).state()
+        await current_execution().receive("paid")
+
+    admin = await (nodes := history_nodes()).ready()
+    await started(admin, task := release(reading, queue="mail"))
+    reader = nodes.client(key=await nodes.create_key("ci", "read"))
+    assert await findings(reader, task) == ""
+    limited = nodes.client(key=await nodes.create_key("mail", "read", queues=["mail"]))
+    assert "unchecked: the run cannot be read" in await findings(limited, task)
