@@ -93,7 +93,7 @@ RULES = (
         "sign-on-email-unconfirmed",
         "An address of which Entra does not say that it is verified gets no grant by name.",
         f"{SIGN_ON}._verify",
-        "(claim or _is_unconfirmed_by_entra(claims, sso))",
+        "(claim or is_unconfirmed_by_entra(claims, sso))",
         "claim",
         ["test_documented_tokens_get_the_right_access"],
     ),

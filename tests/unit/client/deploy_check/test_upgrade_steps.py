@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from support.deploy_checks import release, started
 from timeball import App, Cron, Every, Retry, current_execution
 from timeball.client import messages, use_client
-from timeball.client.definitions import times
+from timeball.client.definitions import cron_dialects
 from timeball.client.deploy_check.upgrade import upgrade_steps
 from timeball.client.runtime import django_project
 from timeball.client.runtime.release import VERSION
@@ -144,7 +144,7 @@ async def test_commands_need_an_admin(client):
 
 async def test_stored_quartz_days_are_named(client, monkeypatch):
     with monkeypatch.context() as previous_release:
-        for module in (times, schedules):
+        for module in (cron_dialects, schedules):
             previous_release.setattr(module, "refuse_quartz_days", lambda *_: None)
         await client.put_job("noon", schedule=Cron("0 0 12 ? * 2"))
     await client.put_job("night", schedule=Cron("0 0 * * 2"))
