@@ -192,6 +192,7 @@ def _connection(options: dict[str, Any]) -> ConnectionSettings:
     is_default = context.get_parameter_source("urls") is ParameterSource.DEFAULT
     if context.invoked_subcommand is not None:
         is_default = False  # the group makes no call, and its subcommand has its own --url
+    modules = context.params.get("modules")
     with warnings.catch_warnings(record=True) as caught, usage_errors():
         warnings.simplefilter("always")
         settings = resolve(
@@ -199,7 +200,8 @@ def _connection(options: dict[str, Any]) -> ConnectionSettings:
             options.get("api_key"),
             options.get("api_key_file"),
             options.get("ca_file"),
-            urls_later=bool(context.params.get("modules")),  # they may call `configure`
+            # Modules may call `configure`. Without any, `deploy` loads the Django project.
+            urls_later=bool(modules) or (modules is not None and context.command.name != "worker"),
         )
     for warning in caught:
         output.warn(warning.message)

@@ -25,6 +25,7 @@ from timeball.client.messages import (
     ScheduleView,
 )
 from timeball.client.messages.schedule_list import TASK_OWNER_PREFIX
+from timeball.client.outbox.outbox import deferring_databases
 from timeball.client.tasks import Task
 from timeball.client.tasks.time_zones import zone_at_next_put
 from timeball.client.worker.hosting.discovery import Discovered
@@ -38,6 +39,7 @@ _ONE_ATTEMPT = (
     "a job with one attempt becomes a dead letter if a deploy interrupts it; raise --drain above "
     "its duration"
 )
+_DEFERRED = "a worker refuses an outbox in SQLite without a transaction_mode; set it to IMMEDIATE"
 _INHERITED = "work that these tasks start inherits their priority and partition key by default"
 
 
@@ -59,6 +61,7 @@ async def upgrade_steps(
         return {}
     code = NewCode(found, [])
     steps = list(_of_cluster(cluster))
+    steps += [Step(_DEFERRED, alias) for alias in deferring_databases()]
     for task in found.tasks:
         steps += _of_task(task)
     for change in changes:

@@ -217,6 +217,15 @@ def django_outboxes(urls: Sequence[str] = ()) -> list[Outbox]:
     return [Outbox(django.database(alias), keep_sent=django.keep_sent()) for alias in aliases]
 
 
+def deferring_databases(urls: Sequence[str] = ()) -> list[str]:
+    """Return the Django databases whose transactions, after a read, cannot wait for a relay."""
+    if not (outboxes := django_outboxes(urls)):
+        return []
+    from timeball.client.outbox.adapters import django
+
+    return list(filter(django.defers_by_default, (each.database.name for each in outboxes)))
+
+
 def outboxes_of(tasks: Iterable[Any], urls: Sequence[str] = ()) -> list[Outbox]:
     """Return the outboxes that a worker of these tasks, at the cluster `urls`, relays."""
     declared = (each for task in tasks if task.app is not None for each in task.app.outboxes)

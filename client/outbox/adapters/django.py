@@ -64,6 +64,13 @@ def check_vendor(alias: str) -> None:
         )
 
 
+def defers_by_default(alias: str) -> bool:
+    """Whether a database has Django's own SQLite backend, and no `transaction_mode` was chosen."""
+    given = connections.settings[alias]
+    mode = given["OPTIONS"].get("transaction_mode")
+    return given["ENGINE"] == "django.db.backends.sqlite3" and mode is None
+
+
 def is_in_atomic(connection: BaseDatabaseWrapper) -> bool:
     """Whether a connection is inside `atomic()`, other than a `TestCase`'s."""
     # Django marks the blocks that a `TestCase` puts around a test. They never commit.

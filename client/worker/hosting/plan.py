@@ -20,6 +20,7 @@ from timeball.client.errors import Unavailable
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.hooks.registry import is_generator
 from timeball.client.middleware import HandlerMiddleware
+from timeball.client.outbox.outbox import deferring_databases
 from timeball.client.runtime.directory_layout import is_directory
 from timeball.client.runtime.script_names import SCRIPTS
 from timeball.client.tasks import App, Task
@@ -123,6 +124,12 @@ class WorkerPlan:
     @asynccontextmanager
     async def _connected(self, worker: HostedWorker) -> AsyncIterator[HostedWorker]:
         async with worker.client as client:
+            if aliases := deferring_databases(self.connection.urls):
+                raise WorkerStartError(
+                    f"the outbox writes to the SQLite database {aliases[0]!r} every second, so "
+                    'your own transactions would fail with "database is locked": add '
+                    '"transaction_mode": "IMMEDIATE" to its OPTIONS, or "DEFERRED" to accept that'
+                )
             await start_directory_node(client)
             if self.declares_schedules:
                 await check_schedules(self.connection, self._periodic)

@@ -100,6 +100,18 @@ def test_outbox_commands_find_the_project_in_the_current_directory(project):
     assert [each["pending"] for each in json.loads(status.stdout)] == [0]
 
 
+def test_worker_refuses_to_relay_beside_sqlite_transactions_that_cannot_wait(project, start):
+    with (project / "mysite/settings.py").open("a") as settings:
+        settings.write("INSTALLED_APPS += ['timeball.client.django.outbox']\n")
+    refused = start(*timeball("worker", "shop.tasks"), TIMEBALL_URLS="")
+    assert refused.wait(30) != 0
+    assert '"transaction_mode": "IMMEDIATE"' in refused.log.read_text()
+    assert "Traceback" not in refused.log.read_text()
+    check = start(*timeball("deploy", "check", "--upgrade"), key=ADMIN, TIMEBALL_URLS="")
+    check.wait(30)
+    assert "without a transaction_mode" in check.log.read_text()
+
+
 CALLED_TASKS = """
 from datetime import date
 from django.db import transaction

@@ -14,7 +14,11 @@ DATABASES = {
         "USER": _database["user"],
         "HOST": _database["host"],
     },
-    "local": {"ENGINE": "django.db.backends.sqlite3", "NAME": "local.sqlite3"},
+    "local": {
+        "ENGINE": "django.db.backends.sqlite3",
+        "NAME": "local.sqlite3",
+        "OPTIONS": {"transaction_mode": "IMMEDIATE"},
+    },
     "plain": {"ENGINE": "django.db.backends.sqlite3", "NAME": "plain.sqlite3"},
 }
 INSTALLED_APPS = ["timeball.client.django", "timeball.client.django.outbox"]
