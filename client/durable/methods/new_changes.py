@@ -3,7 +3,8 @@
 A replay may be faster than the run that a time limit or a cancellation has cut short. A change that
 is not in the enqueue log then lies beyond that point, and is stopped like a new durable call. While
 stored calls are still to be made, the change may instead precede them, with other arguments or
-after a deploy. It waits for other branches to make them, and otherwise goes ahead with a warning.
+after a deploy. It waits for other branches to make them. If they do not, it gets a warning, and
+`catch_up` decides whether it is made or the run is parked.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ async def stop_if_unreached(
         elif task is not None:
             await asyncio.sleep(_CHECK_S)
     context.warn(
-        "a replay has made a new enqueue, message or other change, although an earlier run was cut "
-        "short by a time limit or a cancellation and may never have got that far. Make the call "
-        "in a checkpoint"
+        "a replay has come to a new enqueue, message or other change, although an earlier run was "
+        "cut short by a time limit or a cancellation and may never have got that far. Make the "
+        "call in a checkpoint"
     )

@@ -121,6 +121,25 @@ async def test_a_change_that_a_deploy_adds_to_an_expired_block_is_warned_of():
     assert sent == ["added"]
 
 
+async def test_the_warning_does_not_say_that_a_parked_run_has_made_its_change():
+    notify = notifier(sent := [])
+
+    async def body(run):
+        with suppress(BlockTimeout):
+            async with run.timeout("work", MINUTE):
+                if execution.elapsed > HOUR:
+                    await notify.aenqueue("added")
+                await run.receive("never")
+        await run.sleep("pause", HOUR)
+
+    async with started(body, notify, check_replays=False) as execution:
+        await execution.cluster.advance(minutes=62)
+        view = await execution.view()
+    assert view.parked
+    assert not sent
+    assert view.warnings[0].startswith("a replay has come to a new enqueue")
+
+
 async def test_a_cleanup_makes_no_change_that_the_cancellation_has_prevented():
     notify = notifier(sent := [])
 
