@@ -128,6 +128,17 @@ def _warn_if_below_batch(
             )
 
 
+def needed_key_limit(task: Task[..., Any], queue: str) -> str:
+    """Return what to report if `queue` has no limit per key; "" if the task needs none."""
+    if not task.declared_options.get("hold_key"):
+        return ""
+    return (
+        f"task {task.name!r} has hold_key=True, but queue {queue!r} has no limit per key, so its "
+        f"jobs there wait rather than run out of order: declare app.queue({queue!r}, "
+        "max_concurrency_per_key=1)"
+    )
+
+
 def _apps_of(tasks: Sequence[Task[..., Any]], modules: Iterable[str]) -> list[Any]:
     """Return the apps of the tasks, and those in `modules`.
 

@@ -174,6 +174,8 @@ def _render_report(report: _Report) -> str:
 
 
 def _render_finding(found: Finding) -> str:
+    if not found.count:
+        return f"{found.severity}: {printable(found.detail)}"
     examples = ", ".join(found.examples) + (", …" if found.count > len(found.examples) else "")
     subject = f"{found.count:,} of task {found.task} in queue {found.queue} ({examples})"
     return f"{found.severity}: {printable(subject)}\n  {printable(found.detail)}"

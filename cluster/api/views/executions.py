@@ -184,6 +184,7 @@ def deliveries(
     caller: Caller | None = None,
     loads_values: bool = False,
     passes_on: bool = True,
+    limits_keys: bool = True,
 ) -> list[messages.Delivery]:
     """Render granted leases for their worker. Consecutive ones usually share time and policy.
 
@@ -240,6 +241,13 @@ def deliveries(
         )
         if step is not None:
             delivery = with_schedule(delivery, execution, step)
+        # The clean-up of a cancelled job must not wait for a limit.
+        if (
+            options.hold_key
+            and options.concurrency_key
+            and not (limits_keys or execution.cleans_up)
+        ):
+            delivery = replace(delivery, lacks_key_limit=True)
         rendered.append(delivery)
     return rendered
 
