@@ -150,8 +150,11 @@ async def test_task_that_catches_its_cancellation_ends_cancelled(kind, options):
             await work.started.wait()
             for job in jobs:
                 await job.cancel()
-            ended = [await cluster.client().wait(job.id) for job in jobs]
-    assert {view.state for view in ended} == {"cancelled"}
+            # Time no longer waits for the thread, so a wait may end before the thread has woken.
+            states = {"running"}
+            while "running" in states:
+                states = {(await cluster.client().wait(job.id)).state for job in jobs}
+    assert states == {"cancelled"}
 
 
 @pytest.mark.parametrize("kind", KINDS)
