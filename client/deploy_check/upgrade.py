@@ -64,11 +64,14 @@ async def upgrade_steps(
     steps += [Step(_DEFERRED, alias) for alias in deferring_databases()]
     for task in found.tasks:
         steps += _of_task(task)
+    changed = set()
     for change in changes:
         if change.status == "undeclared" and change.job_id:
             steps.append(Step("a schedule that has left the code stops", change.name))
+        elif change.status == "changed":
+            changed.add(change.job_id)
     async for view in client.schedules(page_size=MAX_BATCH):
-        steps += _of_schedule(view, code)
+        steps += _of_schedule(view, code, is_changed=view.job.job_id in changed)
     for name in sorted({*(task.name for task in found.tasks), *OWN_TASKS}):
         async for job in _recent_jobs(client, task=name):
             steps += _of_job(job, code)
@@ -116,16 +119,16 @@ def _of_task(task: Task[..., Any]) -> Iterator[Step]:
         yield Step(_INHERITED, task.name)
 
 
-def _of_schedule(view: ScheduleView, code: NewCode) -> Iterator[Step]:
+def _of_schedule(view: ScheduleView, code: NewCode, *, is_changed: bool) -> Iterator[Step]:
     job = view.job
     task = code.task(job.queue, job.task)
     is_put = view.owner.startswith(TASK_OWNER_PREFIX)
     # The check cannot see the call of `put_schedule`, which may state a zone.
-    if task and is_put and isinstance(job.schedule, Recurring):
+    if task and (is_put or is_changed) and isinstance(job.schedule, Recurring):
         if zone := zone_at_next_put(task.app, job.schedule):
             yield Step(
-                f"these tasks have schedules in UTC, and their next put moves them to {zone} "
-                "unless it states a zone; to keep their times, give that put time_zone='UTC'",
+                f"these tasks have schedules in UTC, which move to {zone} when they are next "
+                "declared or put without a zone; to keep their times, state time_zone='UTC'",
                 job.task,
             )
     for rule in getattr(job.schedule, "schedules", [job.schedule]):

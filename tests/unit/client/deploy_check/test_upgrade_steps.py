@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from support.deploy_checks import release, started
 from timeball import App, Cron, Every, Retry, current_execution
 from timeball.client import messages, use_client
+from timeball.client.cli.declarations import Deploy, changes_of
 from timeball.client.definitions import cron_dialects
 from timeball.client.deploy_check.upgrade import upgrade_steps
 from timeball.client.runtime import django_project
@@ -71,6 +72,22 @@ async def test_check_names_exactly_the_schedules_that_the_same_put_changes(
             named = [(names, zone in text) for text, names in found.items()]
             assert named == ([(["bill"], True)] if has_moved else [])
             assert await steps(client, bill) == {}
+
+
+@pytest.mark.parametrize(("stated", "expected"), [({}, [["order"]]), ({"time_zone": "UTC"}, [])])
+async def test_declared_schedule_that_gets_djangos_zone_is_named(
+    client, monkeypatch, stated, expected
+):
+    async def nightly(): ...
+
+    def program():
+        return Discovered([release(nightly, schedule=Cron("0 3 * * *", **stated))])
+
+    await Deploy(program()).send(client)
+    monkeypatch.setattr(django_project, "time_zone", lambda: "Europe/Berlin")
+    changes = await changes_of(Deploy(program()), client)
+    named = await upgrade_steps(client, program(), changes, forced=True)
+    assert [names for text, names in named.items() if "Europe/Berlin" in text] == expected
 
 
 @pytest.mark.parametrize(
