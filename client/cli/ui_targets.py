@@ -72,8 +72,10 @@ class ClusterTarget:
                     reader, writer = await asyncio.open_connection(
                         url.raw_host, url.port, ssl=context
                     )
+            except TimeoutError:
+                failures.append("timed out")
             except OSError as error:
-                failures.append(str(error) or "timed out")
+                failures.append(str(error))
             else:
                 self._urls.rotate(-self._urls.index(url))
                 host = url.host_port_subcomponent or ""

@@ -78,8 +78,14 @@ def test_cli_inspects_and_drives_a_durable_execution(urls, cli):
         assert re.findall(r"(?m)^(\$continued|charge|pause)\W", shown) == ["charge"]
         assert re.search(rf"(?m)^continues +{run}$", shown)
         cli("dead", "replay", "--all", "--from-checkpoint", "pause", exit_code=2)
-        cli("dead", "replay", run, "--from-checkpoint", "pause")
-        assert not re.search(r"(?m)^pause ", cli(*get))
+        replay = ("dead", "replay", "--from-checkpoint")
+        assert "another job has continued it" in cli(*replay, "pause", run, exit_code=1)
+        hold = claim()
+        client.write_checkpoints([CheckpointWrite(*hold, "ship", value=1)])
+        client.fail([Failure(*hold, non_retryable=True)])
+        cli(*replay, "ship", copy)
+        shown = cli("execution", "get", copy, "--consistency", "strong")
+        assert re.findall(r"(?m)^(charge|ship)\W", shown) == ["charge"]
 
 
 def test_cli_does_not_call_resumptions_attempts(urls, cli):

@@ -8,6 +8,7 @@ import uuid
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
@@ -176,7 +177,7 @@ async def test_an_invalid_call_stops_the_script_and_is_reported(running, tmp_pat
 
 
 async def test_a_script_whose_worker_is_gone_does_not_get_past_a_call():
-    calls = ScriptCalls(None)
+    calls = ScriptCalls(SimpleNamespace(notes={}))
     child = ProcessGroup.start(
         f"timeout 100 '{TIMEBALL}' durable receive go; echo passed",
         {**os.environ, CHANNEL_VARIABLE: address_of(calls.descriptor)},

@@ -176,7 +176,7 @@ async def test_a_worker_that_adopts_orphans_reaps_them(project):
         "os.execv(sys.argv[1], sys.argv[1:])"
     )
     worker = await project.run(
-        f"worker --queue {project.queue} --exec 'sleep 30 & echo $!'",
+        f"worker --queue {project.queue} --task work --exec 'sleep 30 & echo $!'",
         before=(sys.executable, "-c", like_process_1),
     )
     orphan = await project.result(await project.submit())

@@ -54,7 +54,7 @@ def test_program_and_list_name_the_repair_after_the_clock_was_ahead(product):
     assert product.finish(program).count("repair-time") == 1
 
 
-def test_full_directory_names_its_setting(product, caplog):
+def test_full_directory_names_its_setting(product):
     @App("shop").task(name="store")
     def store(text: str) -> None: ...
 
@@ -62,8 +62,9 @@ def test_full_directory_names_its_setting(product, caplog):
     remedy = f"raise `memory_mib` under [process] in {product.jobs}/settings.toml"
     text = "x" * 100_000
     with SyncClient(product.url) as client:
-        store.submit_many(client, [{"text": text}] * 600)
-        assert remedy in caplog.text
+        with pytest.raises(Overloaded) as raised:
+            store.submit_many(client, [{"text": text}] * 600)
+        assert remedy in str(raised.value)
         assert remedy in client.cluster().memory_warning
         with (
             SyncClient(product.url, timeout_ms=3_000) as hasty,

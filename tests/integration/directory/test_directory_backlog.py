@@ -10,11 +10,15 @@ from timeball.cluster.runtime.resources import MIB, plan_memory
 
 FILL = """
     from timeball import App
+    from timeball.client import Overloaded
 
     @App("shop").task(name="store")
     def store(text: str) -> None: ...
 
-    jobs = store.enqueue_many([("x" * 500_000,)] * 240)
+    try:
+        jobs = store.enqueue_many([("x" * 500_000,)] * 240)
+    except Overloaded as error:
+        jobs = error.jobs
     print("created", sum(job.status == "created" for job in jobs))
 """
 SMALL_MACHINE = """

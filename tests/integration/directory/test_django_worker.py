@@ -80,7 +80,7 @@ async def add_after_a_wait() -> None:
 async def without_database() -> None: ...
 
 async def main():
-    async with Worker(tasks=app, concurrency=1):
+    async with Worker(tasks=app, concurrency=1) as worker:
         cursor = await sync_to_async(lambda: connection.cursor().execute("VALUES (7)"))()
         await results(add_after_a_wait, 2)
         print(await sync_to_async(cursor.fetchall)())
@@ -88,7 +88,8 @@ async def main():
 
         released = threading.Event()
         blocker = asyncio.create_task(sync_to_async(released.wait)(60))
-        await results(without_database, 2)
+        for _ in range(2):  # `aenqueue` would ask the blocked thread for its transaction
+            await (await without_database.submit(worker.client)).result()
         released.set()
         print(await blocker, await sync_to_async(count)())
 

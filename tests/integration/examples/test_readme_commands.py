@@ -30,7 +30,8 @@ def test_every_example_has_a_test_here():
 
 def test_fastapi_order_shows_progress_and_is_cancelled(reader):
     reader.open("fastapi", "FastAPI")
-    assert "5 passed" in reader.run("pytest")
+    # The example does not use this plugin, whose own warning would be an error here.
+    assert "5 passed" in reader.run("pytest -p no:asyncio")
     reader.start(reader.next("timeball worker"))
     reader.start(reader.next("uvicorn"), port=8000)
     order = json.loads(reader.run(reader.next("/orders")))["id"]
