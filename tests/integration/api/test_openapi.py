@@ -21,6 +21,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
+import jsonschema_rs
 import msgspec
 import pytest
 import pytest_asyncio
@@ -38,7 +39,7 @@ from schemathesis.specs.openapi.checks import (
 
 from support.api_keys import ADMIN
 from support.real_clusters import RealCluster
-from timeball.client.messages import Problem
+from timeball.client.messages import CheckpointResults, Problem
 from timeball.cluster.api.openapi import build
 from timeball.cluster.api.parsing.job_options import NO_EXPIRY
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
@@ -67,11 +68,13 @@ INSTANTS = {
     ),
     **dict.fromkeys(("finished_after", "at_after"), "2026-01-01T00:00:00Z"),
     **dict.fromkeys(("before", "finished_before", "at_before"), "2026-01-03T00:00:00Z"),
+    "counted_at": "2026-01-03T00:00:00Z",
 }
 OWN_RULES = (
     "ui_url",
     "include_output",
     "condition",
+    "counted_at",
     *("schedule", "payload", "result", "start", "until", "after", "cursor", "job"),
     *("job_id", "died_after", "died_before", r"retry\.delays_ms", r"retry\.max_ms"),
     *("idempotency", "idempotency_key", "idempotency-key", "timeball-request-id", "if-none-match"),
@@ -87,10 +90,16 @@ FRACTION = r"Expected `[^`]*\bint\b[^`]*`, got `float`"
 """To JSON Schema 5.0 is an integer; numbers here are strict."""
 BETWEEN_FIELDS = ("give either `version` or `execution_id`", "must be a version of the same app")
 BETWEEN_FIELDS += ("allowed only with `job`", "needs `queues`: a key for all queues")
+BETWEEN_FIELDS += ("the action `retry_parked` needs it", "only `go_on` and `retry_parked` accept")
+BETWEEN_FIELDS += ("this name is put twice",)
 BESIDE_STEPS = "has no effect on a job with `steps`: set it on the steps"
 
+DOCUMENT = build()
+CHECKPOINT_WRITE = jsonschema_rs.validator_for(
+    {"$ref": "#/components/schemas/CheckpointWrite", "components": DOCUMENT["components"]}
+)
 SCHEMA = schemathesis.openapi.from_dict(
-    build(),
+    DOCUMENT,
     config=SchemathesisConfig.from_dict(
         {
             "seed": 7,
@@ -186,6 +195,8 @@ class Fuzzed:
         # These two report an invalid job in its result, so 200 can be a rejection too.
         by_job = case.path in ("/v1/schedules/check", "/v1/schedules/apply")
         refused = by_job and response.status_code == 200 and b"refused" in response.content
+        if case.path == "/v1/executions/checkpoint" and response.status_code == 200:
+            refused = not positive and refuses_each_invalid_write(case, response)
         case.validate_response(response, checks=AS_DESCRIBED if refused else None)
         if response.status_code >= 400 and response.request.method != "HEAD":
             check_problem(response, positive=positive)
@@ -344,6 +355,8 @@ class Fuzzed:
             if case.path.startswith("/v1/bulk"):
                 to_queue = "moved" if case.body["action"] == "move" else None
                 case.body |= {"filter": {"queue": "unused"}, "to_queue": to_queue}
+                checkpoint = "a" if case.body["action"] == "retry_parked" else None
+                case.body |= {"from_checkpoint": checkpoint, "difference": None}
             if case.path.startswith("/v1/notification-rules"):
                 case.body |= RULE | {"ui_url": "", "include_output": False}
             if case.path.endswith("/reply"):
@@ -466,14 +479,29 @@ if LARGE in os.environ:  # to make these requests takes long, even where none is
         renewed.judge(case)
 
 
+def decoded(response: schemathesis.Response, message: type) -> Any:
+    (kind,) = response.headers["content-type"]
+    decode = msgspec.msgpack.decode if kind.endswith("msgpack") else msgspec.json.decode
+    return decode(response.content, type=message)
+
+
+def refuses_each_invalid_write(case: schemathesis.Case, response: schemathesis.Response) -> bool:
+    """A batch of checkpoints rejects an item in its result: with 400 and the name of a field."""
+    results = decoded(response, CheckpointResults).results
+    pairs = zip(case.body["items"], results, strict=True)
+    invalid = [result for item, result in pairs if not CHECKPOINT_WRITE.is_valid(item)]
+    return bool(invalid) and all(
+        (result.verdict, result.status) == ("refused", 400) and result.problem.errors
+        for result in invalid
+    )
+
+
 def check_problem(response: schemathesis.Response, *, positive: bool) -> None:
     """A problem document matches its response, and a bad request names a field.
 
     A request that the schema allows is rejected only for rules that no schema can express.
     """
-    (kind,) = response.headers["content-type"]
-    decode = msgspec.msgpack.decode if kind.endswith("msgpack") else msgspec.json.decode
-    problem = decode(response.content, type=Problem)
+    problem = decoded(response, Problem)
     assert problem.status == response.status_code
     assert problem.title
     if response.status_code in (400, 413):

@@ -118,17 +118,17 @@ async def test_msgpack_timestamp_is_preserved_and_shown_as_text_in_json(request_
 
 
 @pytest.mark.parametrize(
-    "payload",
+    ("payload", "field"),
     [
-        pytest.param(b"\xa1\xff", id="invalid UTF-8"),
-        pytest.param(msgpack.packb(msgpack.ExtType(5, b"x")), id="extension type"),
-        pytest.param(msgpack.packb(float("nan")), id="NaN"),
-        pytest.param(msgpack.packb({1: 2}), id="integer key"),
+        pytest.param(b"\xa1\xff", "body", id="invalid UTF-8"),  # the body cannot be decoded
+        pytest.param(msgpack.packb(msgpack.ExtType(5, b"x")), "payload", id="extension type"),
+        pytest.param(msgpack.packb(float("nan")), "payload", id="NaN"),
+        pytest.param(msgpack.packb({1: 2}), "payload", id="integer key"),
     ],
 )
-async def test_msgpack_value_without_a_json_equivalent_is_rejected(request_to, payload):
+async def test_msgpack_value_without_a_json_equivalent_is_rejected(request_to, payload, field):
     body = b"\x81" + msgpack.packb("payload") + payload
     status, media_type, problem = await request_to("POST", "/v1/jobs", body)
     assert (status, media_type) == (400, "application/problem+msgpack")
     assert problem["type"] == "urn:timeball:problem:invalid-request"
-    assert [error["field"] for error in problem["errors"]] == ["payload"]
+    assert [error["field"] for error in problem["errors"]] == [field]
