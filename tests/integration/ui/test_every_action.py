@@ -3,6 +3,7 @@
 import asyncio
 import json
 import re
+import time
 import uuid
 from contextlib import asynccontextmanager
 
@@ -226,3 +227,33 @@ async def test_common_action_acts_once_on_what_was_seen(action, cluster, two_tab
 @cases(ACTIONS)
 async def test_action_acts_once_on_what_was_seen(action, cluster, tabs):
     await check(action, cluster, tabs)
+
+
+async def test_second_click_spares_the_row_that_moves_under_the_pointer(tmp_path, open_tab):
+    async with RealCluster.in_directory(tmp_path, names=("a",)) as cluster, ADMIN.session() as http:
+        scene = Scene(cluster, http)
+        for name in ("a-1", "a-2", "a-3"):
+            await scene.post(f"workers/{name}/terminate")
+
+        async def blocked():
+            return [each["name"] for each in (await scene.get("blocked-workers"))["workers"]]
+
+        admin = await open_tab(cluster.urls[0], ADMIN.secret)
+        await admin.page.clock.install(time=time.time())
+        await admin.page.reload()
+        await admin.go("workers")
+        first, second, third = (admin.button(f"Unblock worker a-{n}") for n in (1, 2, 3))
+        await expect(third).to_be_visible()
+        await admin.page.clock.pause_at(time.time() + 60)
+        await first.click()
+        await expect(first).to_have_count(0)
+        await second.click()  # now in the place of the first, and not counted as a double click
+        await third.click()
+        await expect(third).to_have_count(0)
+        assert await blocked() == ["a-2"]
+        await admin.page.clock.resume()
+        await admin.page.clock.run_for(600)
+        await second.click()
+        await expect(second).to_have_count(0)
+        assert await blocked() == []
+        await admin.page.close()  # before its node stops

@@ -48,6 +48,11 @@ async def are_parked(client, ids):
     return [bool((await client.execution(one, consistency="strong")).parked) for one in ids]
 
 
+def outcome(tab):
+    """The outcome of a bulk action. Messages about earlier actions have the same role."""
+    return tab.page.get_by_role("main").get_by_role("status")
+
+
 async def confirm(tab, name):
     await tab.page.get_by_role("dialog").get_by_role("button", name=name, exact=True).click()
 
@@ -93,7 +98,7 @@ async def test_runs_that_differ_alike_go_on_together(cluster, client, admin):
     await admin.click("Go on with all like it…")
     await admin.shows("They are parked for another difference")
     await confirm(admin, "Let 2 executions go on")
-    await expect(admin.page.get_by_role("status")).to_have_text("2 let go on, 1 left alone")
+    await expect(outcome(admin)).to_have_text("2 let go on, 1 left alone")
     assert await are_parked(client, runs) == [False, False, True]
 
 
@@ -120,5 +125,5 @@ async def test_one_or_many_are_retried_from_a_checkpoint_or_cancelled(cluster, c
     await admin.shows("2 left alone.")
     await choice.select_option("drop_messages")
     await confirm(admin, "Retry 2 executions")
-    await expect(admin.page.get_by_role("status")).to_have_text("2 retried")
+    await expect(outcome(admin)).to_have_text("2 retried")
     assert await are_parked(client, runs) == [False] * 4

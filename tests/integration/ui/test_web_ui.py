@@ -250,7 +250,9 @@ async def test_user_can_pause_and_resume_a_queue_with_the_keyboard(admin, client
     await client.create(queue="mail")
     await admin.go("queues")
     for verb, state in (("Pause", "paused"), ("Resume", "active")):
-        await admin.button(f"{verb} queue mail").press("Enter")
+        button = admin.button(f"{verb} queue mail")
+        await expect(button).to_be_enabled()  # unlike `click`, `press` does not wait for that
+        await button.press("Enter")
         await admin.shows(f"Queue mail is {state}.")
         assert (await client.queue("mail", consistency="strong")).state == state
 

@@ -42,8 +42,16 @@ const toasts = new Store(/** @type {{text: string, tone: Tone}[]} */ ([]));
 const dialog = new Store(/** @type {View} */ (null));
 /** The subjects of the running actions. A button's own state would be lost as Pause turns into Resume. */
 const busySubjects = new Store(/** @type {string[]} */ ([]));
+/**
+ * Where an action was just clicked. If its row goes, the next row's button moves to that place.
+ * @type {Set<DOMRect>}
+ */
+const clickedPlaces = new Set();
 
-route.subscribe(() => dialog.set(null));
+route.subscribe(() => {
+  dialog.set(null);
+  clickedPlaces.clear();
+});
 dialog.subscribe(forgetUnanswered);
 endedSessions.subscribe(() => {
   dialog.set(null);
@@ -128,6 +136,13 @@ function isSecondClick(event) {
   return event.detail > 1;
 }
 
+/** @param {DOMRect} place */
+function wasJustClicked({ left, right, top, bottom }) {
+  return [...clickedPlaces].some(
+    (one) => one.left < right && left < one.right && one.top < bottom && top < one.bottom,
+  );
+}
+
 /** @param {View} content A `Dialog`, or null to close the open one. */
 export function showDialog(content) {
   dialog.set(content);
@@ -144,9 +159,13 @@ function ActionButton({ text, subject, run }) {
   const isBusy = useStore(busySubjects).includes(subject);
   /** @param {MouseEvent} event */
   async function onClick(event) {
-    if (isSecondClick(event) || busySubjects.value.includes(subject)) return;
+    const place = /** @type {Element} */ (event.currentTarget).getBoundingClientRect();
+    if (isSecondClick(event) || wasJustClicked(place)) return;
+    if (busySubjects.value.includes(subject)) return;
+    clickedPlaces.add(place);
     busySubjects.set([...busySubjects.value, subject]);
     const pause = new Promise((resolve) => setTimeout(resolve, DOUBLE_CLICK_MS));
+    pause.then(() => clickedPlaces.delete(place));
     await Promise.all([perform(run, toastFailure), pause]);
     busySubjects.set(busySubjects.value.filter((one) => one !== subject));
   }
