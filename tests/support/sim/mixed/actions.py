@@ -105,6 +105,11 @@ class Operator:
         else:
             declared = messages.DeclaredJob(name, APP, str(program.number), definition)
             await self._client.declare_schedules(messages.ScheduleDeclaration((declared,), (APP,)))
+            if program.number % 2:  # it leaves the code, and stops until it is declared again
+                await asyncio.sleep(program.number % 3)
+                await self._client.declare_schedules(
+                    messages.ScheduleDeclaration((), (APP,), force=True, queues=(task.queue,))
+                )
 
     def _keyed_job(self) -> messages.NewJob:
         key, rule = self._rng.choice(ENTITIES), messages.Idempotency(until="job_ends")
