@@ -167,9 +167,9 @@ def test_why_agrees_with_what_happened(seed):
     asyncio.run(check(seed))
 
 
-@pytest.mark.parametrize("first", range(0, 300, 30))
+@pytest.mark.parametrize("first", range(0, 300, 10))
 def test_seeded_histories_are_explained_as_they_happened(first):
-    for seed in range(first, first + 30):
+    for seed in range(first, first + 10):
         asyncio.run(check(seed))
 
 

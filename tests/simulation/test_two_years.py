@@ -133,6 +133,8 @@ async def company(monkeypatch):
 
 async def test_each_collection_levels_off_if_waits_have_a_timeout(company):
     company.patience, peaks = 28 * DAY, [Counter(), Counter()]
+    # By default, dead letters stay until someone purges them.
+    await company.client.update_queue("shop", archive_keep_ms=90 * DAY)
     at_first = await company.findings()
     for day in range(2 * YEAR):
         await company.live(day)
