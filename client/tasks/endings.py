@@ -63,6 +63,8 @@ class Ending:
     workflow_id: str | None = None
     scheduled_at: datetime | None = None
     finished_at: datetime = field(default_factory=lambda: datetime.now(UTC))
+    _app = ""
+    """No field, because that would change the stored digest of a call that takes an ending."""
 
     def result(self) -> Any:
         """Read the job's result from the cluster. It is None unless the job has succeeded.
@@ -81,7 +83,7 @@ class Ending:
     async def _result(self, *, blocking: bool) -> Any:
         if self.state != "succeeded":
             return None
-        task = defined_task(self.task, "", self.queue)
+        task = defined_task(self.task, self._app, self.queue)
         client = reading_client(self.id, task and task.app, blocking=blocking)
         decode = task._result_type if task else lambda x, types: decode_result(ANY, x, types)
         # A durable reaction's replay may then repeat the result after the job has expired.
@@ -184,6 +186,7 @@ def stored_arguments(reacting: Any, call: Envelope) -> dict[str, Any]:
         scheduled_at=_time(ended.nominal_ms) if ended.execution_id else None,
         finished_at=_time(ended.finished_ms),
     )
+    object.__setattr__(ending, "_app", ended.app)
     return {name: ending}
 
 

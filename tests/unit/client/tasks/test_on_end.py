@@ -87,6 +87,15 @@ async def test_success_has_the_facts_of_a_status_row(shop):
     assert ending.scheduled_at <= ending.finished_at <= shop.cluster.now
 
 
+async def test_result_is_not_decoded_by_another_apps_task_of_that_name(shop):
+    @App("crm").task(name="export")
+    async def export() -> None: ...
+
+    await shop.export.aenqueue(7)
+    await shop.cluster.run_until_idle()
+    assert shop.results == [PERIOD]
+
+
 async def test_dead_job_reacts_after_its_last_attempt_and_again_after_a_replay(shop):
     job = await shop.export.aenqueue(7, "raise")
     await shop.cluster.run_until_idle()
