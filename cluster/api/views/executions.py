@@ -243,7 +243,8 @@ def deliveries(
             delivery = with_schedule(delivery, execution, step)
         # The clean-up of a cancelled job must not wait for a limit.
         if (
-            options.hold_key
+            options is not NO_OPTIONS
+            and options.hold_key
             and options.concurrency_key
             and not (limits_keys or execution.cleans_up)
         ):
