@@ -45,6 +45,7 @@ _LOST = (Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)
 _EXPECTED_ERRORS = {
     *("PlannedFailure", "NonRetryable", "ChildFailed"),  # of the program
     *("NotCaughtUp", "OutcomeUnknown", "StorageFull", "Unavailable"),  # of an outage
+    "StreamOutOfMemory",  # of a full cluster
     *("FollowUpsRefused", "WorkflowRefused", "WorkflowCancelled", "WorkflowFailed"),
 }
 

@@ -43,9 +43,10 @@ class RequestsChecker:
         received = _received_by(run)
         for value in [*held, *received]:
             first = self._recipients.setdefault(value, run)
-            if first.job_id != run.job_id and self._has_passed_on(first, value):
+            # A job that is moved to another time gets another execution, with the same inbox.
+            if first.job_id == run.job_id or self._has_passed_on(first, value):
                 self._recipients[value] = run
-            elif first.job_id != run.job_id and run.entity and not self._forgets():
+            elif run.entity and not self._forgets():
                 self._violated(
                     f"request_twice: {value} has reached {first.job_id} and {run.job_id}"
                 )
