@@ -1,4 +1,4 @@
-// A Timeball worker for Node.js 20 or later that uses only the HTTP API.
+// A Timeball worker for Node.js 26 or later that uses only the HTTP API.
 //
 //     TIMEBALL_URLS=http://127.0.0.1:8401,http://127.0.0.1:8402 node worker.mjs QUEUE
 
