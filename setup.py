@@ -237,7 +237,7 @@ def hide_declarations() -> None:
 
 
 def throw_with_one_argument() -> None:
-    """Make a compiled `await` pass on an exception in the form that Python 3.12 does not deprecate.
+    """Make a compiled `await` pass on an exception in the form that Python does not deprecate.
 
     Otherwise a cancellation raises `DeprecationWarning` wherever warnings are errors.
     """
@@ -370,10 +370,10 @@ class BuildCore(build_ext):
 
 def main() -> None:
     """Run setuptools."""
-    if sys.version_info < (3, 11):  # noqa: UP036 (an old pip would blame a dependency)
+    if sys.version_info < (3, 15):  # an old pip would blame a dependency
         sys.exit(
             f"timeball: this environment has Python {sys.version.split()[0]}, but Timeball needs "
-            "3.11 or newer; make it again, as in `python3.14 -m venv --clear .venv`"
+            "3.15 or newer; make it again, as in `python3.15 -m venv --clear .venv`"
         )
     wanted = os.environ.get("TIMEBALL_COMPILE") or "0"
     commands = {"bdist_wheel": CleanWheel, "editable_wheel": LinkedInstall}

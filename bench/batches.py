@@ -1,7 +1,5 @@
 """Runs batch jobs with bad items through worker kills, and measures how full their calls are."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from datetime import timedelta

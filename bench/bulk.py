@@ -1,7 +1,5 @@
 """Cancels a queue's backlog on three nodes while another queue runs and the leader is killed."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -4,8 +4,6 @@ Each caller is a process that makes blocking calls, one after another. They and 
 default options.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """The commands `timeball demo` and `timeball bench`."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Runs jobs on three nodes while the leader is killed twice and one disk is wiped."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

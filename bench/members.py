@@ -21,8 +21,6 @@ retries, and know the URLs of all six nodes from the start. The exit code is 1 i
   twice, or has a wrong result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

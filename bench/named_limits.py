@@ -1,7 +1,5 @@
 """Calls a rate-limited mock API from three workers through failovers, and counts its 429s."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

@@ -4,8 +4,6 @@ The library's client and worker run in this process. Every time is taken in the 
 call, so it includes the whole path that an application sees.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Backs up three loaded nodes, restores the backup to five, and checks every job."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

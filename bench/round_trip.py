@@ -4,8 +4,6 @@ The worker is a process of its own, with default options. All times are of the m
 clock, which its processes share.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from functools import partial

@@ -28,8 +28,6 @@ Each class has an HTTP status and a problem type. A node renders the exception a
 (RFC 9457), and the client raises the same class from that document.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, ClassVar, Self
 

@@ -13,8 +13,6 @@ spans begin new traces. So do the runs of a recurring job, and jobs without a ta
 Needs the `otel` extra. The program's SDK decides which spans are exported.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial

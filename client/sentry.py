@@ -11,8 +11,6 @@ A worker sends its pending events before it exits.
 Needs the `sentry` extra.
 """
 
-from __future__ import annotations
-
 import pickle
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Timeball's tables as SQLAlchemy metadata, for Alembic and `create_all`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import sqlalchemy as sa

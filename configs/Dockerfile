@@ -5,7 +5,7 @@
 # docs/guides/deployment.md explains how to run it.
 
 # Both stages need the same Python. The full image has the C compiler.
-FROM python:3.14-bookworm AS build
+FROM python:3.15-bookworm AS build
 WORKDIR /src
 COPY pyproject.toml setup.py constraints.txt README.md LICENSE ./
 COPY client client
@@ -19,7 +19,7 @@ ENV TIMEBALL_COMPILE=1 \
 RUN python -m venv /opt/timeball \
     && /opt/timeball/bin/pip install --no-cache-dir ".[server,store]"
 
-FROM python:3.14-slim-bookworm
+FROM python:3.15-slim-bookworm
 COPY --from=build /opt/timeball /opt/timeball
 # Group 0 can write the data directory, so the image also runs under any other user id.
 RUN useradd --uid 10001 --gid 0 --no-create-home --shell /usr/sbin/nologin timeball \

@@ -1,13 +1,10 @@
 """What all tests share: a cluster of real processes, the list of compiled modules."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import importlib.util
 import logging
 import os
-import sys
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from pathlib import Path
 
@@ -27,8 +24,6 @@ from timeball.cluster.dev import local_cluster
 pytest_plugins = ["support.fixtures", "support.forked_nodes", "support.selection"]
 if "TIMEBALL_OPENAPI_EXAMPLES" in os.environ:  # only the long run of test_openapi.py needs it
     pytest_plugins.append("schemathesis.pytest.plugin")
-
-collect_ignore = ["unit/client/tasks/test_new_syntax.py"] if sys.version_info < (3, 14) else []
 
 TESTS = Path(__file__).parent
 

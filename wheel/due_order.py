@@ -6,10 +6,8 @@ it. So an entry can be in several containers, and leave them all in constant tim
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from heapq import heapify, heappop, heappush, heapreplace
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from mypy_extensions import mypyc_attr
 
@@ -54,8 +52,8 @@ class DueEntry:
 
 
 # The heaps repeat an entry's three numbers, because tuples of numbers compare much faster.
-_HeapItem: TypeAlias = tuple[int, int, int, DueEntry]
-_Front: TypeAlias = tuple[int, int, int, DueEntry, "DueOrder"]
+type _HeapItem = tuple[int, int, int, DueEntry]
+type _Front = tuple[int, int, int, DueEntry, "DueOrder"]
 
 
 class DueOrder:

@@ -2,10 +2,8 @@
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Hashable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from timeball.wheel.due_order import DueEntry, DueOrder
 from timeball.wheel.rotation import (
@@ -19,8 +17,6 @@ from timeball.wheel.rotation import (
     detach_shelf,
 )
 from timeball.wheel.tag_sets import NOTHING, SortedTags, TagSets, Tasks
-
-T = TypeVar("T", bound=Hashable)
 
 PRIORITIES: Final = 10
 """Priorities are the integers from 0 to 9; 9 goes first."""
@@ -93,7 +89,7 @@ class _Reader:
         return has_task and self.offered.issuperset(needs.requires)
 
 
-class OpenTurn(Generic[T]):
+class OpenTurn[T: Hashable]:
     """An item that `FairQueue.begin_turn` has removed, and whose key has not lost its turn yet."""
 
     def __init__(
@@ -107,7 +103,7 @@ class OpenTurn(Generic[T]):
         """The item of the other round that earns a pass."""
 
 
-class FairQueue(Generic[T]):
+class FairQueue[T: Hashable]:
     """Due items, each with a key, a priority, and the tags and task that a claim must have.
 
     Of the items that it can take, a claim gets the next by these rules:

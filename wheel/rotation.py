@@ -22,13 +22,11 @@ A new view that can take only a part of a bundle unties it. Bundles never change
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
-from typing import Final, TypeAlias
+from typing import Final
 
 from timeball.wheel.due_order import DueEntry, DueOrder, MergedOrder
 
-TurnPosition: TypeAlias = tuple[int, int, int]
+type TurnPosition = tuple[int, int, int]
 """A place in a round: a due time, a sequence and a number, like those of a `DueEntry`."""
 
 
@@ -43,7 +41,7 @@ class ShelfView:
         self.size = 0
 
 
-_Views: TypeAlias = tuple[ShelfView, ...]
+type _Views = tuple[ShelfView, ...]
 
 
 class Shelf:

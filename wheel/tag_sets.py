@@ -2,13 +2,11 @@
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Iterator
-from typing import Final, TypeAlias
+from typing import Final
 
-SortedTags: TypeAlias = tuple[str, ...]
-Tasks: TypeAlias = frozenset[str] | None
+type SortedTags = tuple[str, ...]
+type Tasks = frozenset[str] | None
 """The tasks that a claim names; None if it takes any."""
 
 NOTHING: Final[frozenset[str]] = frozenset()

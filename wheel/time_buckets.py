@@ -7,14 +7,10 @@ millisecond. So a bucket needs no order by time, and a job that is due next year
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Collection, Hashable, Iterator
 from heapq import heappop, heappush
-from typing import Final, Generic, TypeVar
-
-T = TypeVar("T", bound=Hashable)
+from typing import Final
 
 _STALE_ENTRIES_ALLOWED: Final = 64
 """Keeps a small heap from being rebuilt at almost every removal."""
@@ -22,7 +18,7 @@ _SPAN_BITS: Final = 10
 """A bucket's number is its start divided by the width. Without these bits, it is its span's."""
 
 
-class _Span(Generic[T]):
+class _Span[T: Hashable]:
     """The buckets with 1024 consecutive numbers. Each is in one of two maps.
 
     Jobs that are spread over months are mostly alone in their second. A dict for each would take
@@ -45,7 +41,7 @@ class _Span(Generic[T]):
         return list(self.groups.get(number, ()))
 
 
-class TimeBuckets(Generic[T]):
+class TimeBuckets[T: Hashable]:
     """A set of (due time, item) pairs, grouped into buckets of equal width.
 
     A bucket is identified by its start: the due time rounded down to a multiple of the width. A

@@ -2,16 +2,12 @@
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from heapq import heappop, heappush
 from itertools import islice
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from mypy_extensions import mypyc_attr
-
-T = TypeVar("T")
 
 # One entry per level. The last level is the overflow, which is unbounded.
 _SHIFTS: Final = (0, 8, 14, 20, 26)  # a slot of level L lasts 2**_SHIFTS[L] ms
@@ -46,7 +42,7 @@ class Timer:
         self.due_ms: Final = due_ms
 
 
-class TimingWheel(Generic[T]):
+class TimingWheel[T]:
     """Items by due time, fired in (due time, order of insertion).
 
     The tick is one millisecond. Each level's slots cover the one slot of the

@@ -16,7 +16,6 @@ jobs:
       fail-fast: false
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
-        python: [cp311, cp312, cp313, cp314, cp315]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 30
     steps:
@@ -24,11 +23,9 @@ jobs:
         with:
           persist-credentials: false
       - run: pipx run cibuildwheel==4.4.0 --output-dir dist
-        env:
-          CIBW_BUILD: ${{ matrix.python }}-*
       - uses: actions/upload-artifact@v6
         with:
-          name: compiled-${{ matrix.python }}-${{ runner.arch }}
+          name: compiled-${{ runner.arch }}
           path: dist/
           if-no-files-found: error
 

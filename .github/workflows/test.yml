@@ -19,11 +19,12 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14"
-      # The runner's image has Node.js and Chrome.
+          python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
+      # The runner's image has Chrome.
       - run: .ci/run
-        env:
-          PYTHON: python3.14
 
   macos:
     strategy:
@@ -38,17 +39,11 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14"
+          python-version: "3.15"
       - run: make test
-        env:
-          PYTHON: python3.14
 
   # What `make test-windows` runs under Wine.
   windows:
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.14"]
     runs-on: windows-2025
     timeout-minutes: 60
     steps:
@@ -58,7 +53,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version: "3.15"
       - run: python -m venv .venv
       - run: .venv/Scripts/python -m pip install --constraint constraints.txt '.[test]'
       - run: >-

@@ -1,7 +1,5 @@
 """The commands of `timeball bench archive`."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import click

@@ -4,8 +4,6 @@ A node starts with an archive that was filled through the archive's own writer, 
 pending jobs through the API. The times are those of whole HTTP requests.
 """
 
-from __future__ import annotations
-
 import random
 import sqlite3
 import statistics

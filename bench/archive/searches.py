@@ -3,8 +3,6 @@
 Rows are built by the node's own code from synthetic records, and go through the real child process.
 """
 
-from __future__ import annotations
-
 import random
 import statistics
 import time

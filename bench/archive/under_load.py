@@ -1,7 +1,5 @@
 """What the archive costs a cluster under a steady load, in short runs and in a long one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

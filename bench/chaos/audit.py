@@ -3,8 +3,6 @@
 A round is too short for the archive's retention to remove anything, so nothing may be missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Checks recovery, node exits, logged errors and status reads, and measures delivery gaps."""
 
-from __future__ import annotations
-
 import itertools
 import signal
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """The command `timeball bench chaos`."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 from pathlib import Path

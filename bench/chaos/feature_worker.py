@@ -1,7 +1,5 @@
 """The worker that serves the queues of `features` and `pressure`, and relays the outbox."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 Most jobs have a unique `item` in their payload. `Expected` says how each item must end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import sqlite3

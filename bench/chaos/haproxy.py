@@ -4,8 +4,6 @@ It has the defaults of Debian's package, which are harder on leases than `config
 resets connections after it has read a response, and hides that a client has left.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ All clients connect through the client proxies. Random choices come from the run
 timing depends on the cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import deque
@@ -293,5 +291,5 @@ async def _read(
                 applied_index=int(answer.headers["Timeball-Applied-Index"]),
                 state=state,
             )
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         return None

@@ -1,7 +1,5 @@
 """The round that `timeball bench chaos` runs: every feature at once, under every kind of fault."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import deque

@@ -6,8 +6,6 @@ time are injected then, even if another is still active. Every action is recorde
 it is taken.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Iterable, Iterator

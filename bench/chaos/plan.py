@@ -5,8 +5,6 @@ therefore meets every kind, and a short one repeats few. The seed fixes the orde
 the choice among candidate nodes, but not which node is the leader at the time.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Collection, Iterator

@@ -1,7 +1,5 @@
 """Presses on the nodes' memory: one queue that asks for twice the budget, and slow readers."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -5,8 +5,6 @@ peers, for both Raft and forwarded HTTP. The harness (`LocalCluster.url`) connec
 can observe nodes that clients cannot reach.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

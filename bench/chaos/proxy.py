@@ -13,8 +13,6 @@ to a direction from one party to another, not to a proxy:
 A new connection needs both directions. Held data is bounded; beyond that the sender blocks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random
@@ -117,7 +115,7 @@ class Proxy:
         try:
             if not (full or self._outbound.rule.refusing or self._inbound.rule.refusing):
                 await self._forward(reader, writer)
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             pass  # the proxy passes a broken connection on by closing
         finally:
             self._connections.discard(task)

@@ -1,7 +1,5 @@
 """The report of a chaos run: gaps by fault kind, the rules checked, and the verdict."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 

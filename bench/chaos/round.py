@@ -3,8 +3,6 @@
 A subclass of `Round` defines the load, the faults and the rules to check.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tempfile

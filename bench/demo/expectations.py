@@ -4,8 +4,6 @@ A run without failures proves little, so the demo also fails if one of its fault
 Each expectation reports what was observed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Renders the demo's report: guarantees, failures survived, measurements and the verdict."""
 
-from __future__ import annotations
-
 from rich import box
 from rich.console import Console, Group
 from rich.panel import Panel

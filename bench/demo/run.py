@@ -4,8 +4,6 @@
 the processes, and checks the recorded history.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Each step waits until its effect is observed, in a worker's history or a node's 
 next begins. Only the load follows the clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from timeball.bench.harness import worker_main, workload

@@ -3,8 +3,6 @@
 While checkpoints, sleeps and messages are timed, the submitter and the worker share this process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable

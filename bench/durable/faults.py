@@ -7,8 +7,6 @@ Of the nine waves, four kill a worker and four the leader. One replaces the two 
 with one more checkpoint. Three of four sleeps suspend, and the others may stay in their worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Mapping, Sequence

@@ -6,8 +6,6 @@ A task ends after 150 ms without a message. Every tenth message is sent twice, a
 leader is killed once for each 500 messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter
@@ -131,7 +129,7 @@ async def _send(number: int, report: Report, jobs: set[str]) -> None:
         try:
             # The message id makes it safe to send again after an unknown outcome.
             job = await tally.asend_or_start(key, "number", number, message_id=message_id)
-        except (OutcomeUnknown, Unavailable):
+        except OutcomeUnknown, Unavailable:
             continue
         if job.status == "duplicate":
             report.repeats += 1

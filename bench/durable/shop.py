@@ -3,8 +3,6 @@
 It appends what its tasks do to a file, unbuffered, so that the record survives SIGKILL.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid
@@ -13,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
-from typing import BinaryIO, Literal, TypeAlias
+from typing import BinaryIO, Literal
 
 import msgspec
 
@@ -27,7 +25,7 @@ LEASE_MS = 2_000
 RETRY = Retry(max_attempts=20, initial_ms=100, max_ms=500)
 _SUFFIX = ".events.jsonl"
 
-Action: TypeAlias = Literal["ran", "stored", "woke", "shipped"]
+type Action = Literal["ran", "stored", "woke", "shipped"]
 
 
 class Event(msgspec.Struct, frozen=True):

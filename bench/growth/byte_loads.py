@@ -1,7 +1,5 @@
 """The things that users can make large, each with a workload that stores rounds of them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Fills nodes whose memory is capped until they refuse, then kills, restarts and drains them."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The commands `timeball bench growth` and `timeball bench capacity`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import NoReturn

@@ -1,7 +1,5 @@
 """The things that users can multiply, each with a workload of `count` of them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 

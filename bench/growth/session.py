@@ -1,18 +1,16 @@
 """The steps that workloads are made of, as plain HTTP requests to a leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 
 from timeball.bench.harness.console import WorkloadFailed
 from timeball.client.messages import MAX_BATCH
 
-Json: TypeAlias = dict[str, Any]
-Send: TypeAlias = Callable[[str, str, bytes], Awaitable[tuple[int, bytes]]]
+type Json = dict[str, Any]
+type Send = Callable[[str, str, bytes], Awaitable[tuple[int, bytes]]]
 """Method, path and JSON body to status and body."""
 
 QUEUE: Final = "growth"

@@ -1,7 +1,5 @@
 """Runs one workload on a new cluster of three nodes, and measures what it costs them."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 from typing import Final

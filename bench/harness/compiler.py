@@ -4,8 +4,6 @@
 nothing of Timeball, whose compiled modules may be out of date at that point.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """What the commands share: options, a work directory, output and orderly shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal
@@ -12,7 +10,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol
 
 import click
 import msgspec
@@ -24,8 +22,6 @@ from rich.table import Table
 from timeball.client.cli.options import Decorator, flag, option
 from timeball.client.errors import TimeballError
 from timeball.cluster.dev.local_cluster import ChangeRefused, NodeFailed
-
-T = TypeVar("T")
 
 EXIT_BROKEN = 1
 EXIT_INTERRUPTED = 130
@@ -110,7 +106,7 @@ def progress_printer() -> Iterator[Show]:
         yield show
 
 
-async def _until_signalled(running: Coroutine[Any, Any, T]) -> T:
+async def _until_signalled[T](running: Coroutine[Any, Any, T]) -> T:
     """Await `running`. SIGINT, SIGTERM or SIGHUP cancels it; a second signal cuts cleanup short."""
     main = asyncio.current_task()
     assert main is not None
@@ -120,12 +116,12 @@ async def _until_signalled(running: Coroutine[Any, Any, T]) -> T:
     return await running
 
 
-def run_or_exit(run: Callable[[Show], Coroutine[Any, Any, T]]) -> T:
+def run_or_exit[T](run: Callable[[Show], Coroutine[Any, Any, T]]) -> T:
     """Run to the end, with a progress printer. Exit on an interrupt or an expected error."""
     try:
         with progress_printer() as show:
             return asyncio.run(_until_signalled(run(show)))
-    except (asyncio.CancelledError, KeyboardInterrupt):
+    except asyncio.CancelledError, KeyboardInterrupt:
         click.echo("Interrupted; all processes have been stopped.", err=True)
         sys.exit(EXIT_INTERRUPTED)
     except Exception as error:
@@ -138,7 +134,7 @@ def run_or_exit(run: Callable[[Show], Coroutine[Any, Any, T]]) -> T:
         sys.exit(EXIT_BROKEN)
 
 
-def run_in_directory(
+def run_in_directory[T](
     name: str, run: Callable[[Path, Show], Coroutine[Any, Any, T]], keep: Path | None = None
 ) -> T:
     """Like `run_or_exit`, also passing `run` either `keep` or a temporary directory."""

@@ -5,8 +5,6 @@ therefore times a fixed Python loop and a disk sync before it starts, and report
 the run and other processes used.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import timeit

@@ -3,8 +3,6 @@
 Everything about a job follows from its number, so the check needs no record of the run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

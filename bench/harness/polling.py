@@ -1,13 +1,11 @@
 """Observes a run in progress by polling the workers' histories and each node's status."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.bench.verify.history import (
@@ -33,8 +31,6 @@ PAGE_SIZE = 500
 ANSWER_MS = 600
 """A node that takes longer than this to return its status counts as silent."""
 
-E = TypeVar("E", bound=Event)
-
 
 class Watch:
     """Follows the histories of a run as they grow."""
@@ -45,7 +41,7 @@ class Watch:
         self._readers: dict[Path, HistoryReader] = {}
         self._events: list[Event] = []
 
-    async def event(self, what: str, kind: type[E], matches: Callable[[E], bool]) -> E:
+    async def event[E: Event](self, what: str, kind: type[E], matches: Callable[[E], bool]) -> E:
         """Wait for an event (earlier ones count); raises WaitTimedOut."""
         checked = 0
         async with waiting_for(what, self._timeout_s):

@@ -1,7 +1,5 @@
 """Reads the CPU time and memory of processes, and scrapes the nodes' metrics."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
@@ -92,7 +90,7 @@ async def scrape(session: aiohttp.ClientSession, url: str) -> Samples:
     try:
         async with session.get(f"{url}/metrics") as answer:
             text = await answer.text()
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         return {}
     samples: dict[str, float] = {}
     for family in text_string_to_metric_families(text):
@@ -109,7 +107,7 @@ async def begin_snapshot(session: aiohttp.ClientSession, url: str) -> bool:
     try:
         async with session.post(f"{url}/v1/cluster/snapshot") as answer:
             return answer.ok
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         return False
 
 

@@ -1,7 +1,5 @@
 """A client that records every response before its caller can act on it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs a benchmark that starts processes of its own, and prints its report as JSON."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -5,8 +5,6 @@ selects the handler: most return at once, and a few misbehave on purpose to exer
 response.
 """
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 from pathlib import Path

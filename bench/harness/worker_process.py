@@ -3,8 +3,6 @@
 Each runs in its own session, so Ctrl-C reaches only the harness, which then stops them in order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -13,13 +11,11 @@ import signal
 import sys
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from timeball.bench.verify.history import HISTORY_SUFFIX, Recorder, Signal
-
-F = TypeVar("F", bound=Callable[..., object])
 
 TERMINATE_S = 8.0
 """How long a process may take to end by itself before it is killed."""
@@ -65,7 +61,7 @@ class WorkerProcess:
         self._recorder = recorder
         self._process: asyncio.subprocess.Process | None = None
 
-    async def start(
+    async def start[F: Callable[..., object]](
         self, main: Callable[[F], None], work: F, *arguments: str, piped: bool = False
     ) -> asyncio.subprocess.Process:
         """Run `main(work)`. With `piped`, its standard input and output are pipes."""

@@ -3,8 +3,6 @@
 A payload is ``{"label": …}``; the worker (`worker_main`) reads only the label.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

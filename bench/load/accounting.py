@@ -4,8 +4,6 @@ Each acknowledged execution must have exactly one accepted completion, and none 
 early. The check is exact, not sampled.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from array import array
@@ -120,7 +118,7 @@ class Merged:
             accepts[number] = min(accepts[number] + 1, MAX_COUNT)
         outcomes = submitters[0].outcomes if submitters else bytearray(total)
         for other in submitters[1:]:  # each has its own executions, and nothing for the rest
-            outcomes = bytearray(map(max, outcomes, other.outcomes))
+            outcomes = bytearray(map(max, outcomes, other.outcomes, strict=True))
         # A run without workers only creates jobs, so none of them counts as lost.
         unfinished = zip(outcomes, accepts, strict=True) if workers else ()
         return Account(

@@ -1,12 +1,10 @@
 """The load benchmarks of `timeball bench`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Coroutine
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import msgspec
@@ -29,8 +27,7 @@ from timeball.bench.load.wheel_benchmark import compare_wheels
 from timeball.client.cli.options import combined, flag, option
 from timeball.cluster.health.bottlenecks import INSTALL_COMPILED
 
-T = TypeVar("T")
-Measure = Callable[[Path, scenarios.Options, Show], Coroutine[Any, Any, T]]
+type Measure[T] = Callable[[Path, scenarios.Options, Show], Coroutine[Any, Any, T]]
 
 _JSON_ONLY = ("settings", "versions", "machine", "account", "fire_lag_hdr")
 

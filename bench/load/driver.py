@@ -4,8 +4,6 @@ Nodes, workers, submitters and the driver are separate processes. The driver set
 samples the processes at both ends of the window, and is otherwise idle. No process outlives it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -162,7 +160,7 @@ class Driver:
             async with self.session.get(f"{url}/v1/cluster") as answer:
                 body = await answer.read()
                 return msgspec.json.decode(body, type=ClusterView) if answer.status == 200 else None
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return None
 
     async def metrics(self) -> dict[str, Samples]:

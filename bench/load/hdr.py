@@ -3,8 +3,6 @@
 The `hdrhistogram` package needs a C compiler on ARM, and every node installs the benchmarks.
 """
 
-from __future__ import annotations
-
 import base64
 import struct
 import zlib

@@ -1,7 +1,5 @@
 """`make bench` and `bench fleet`: fire lag at one rate or, if that is missed, at one that holds."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

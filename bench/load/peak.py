@@ -5,8 +5,6 @@ cluster (unless one is given), because the backlog, expiring leases and journal 
 would distort the next.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence

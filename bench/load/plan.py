@@ -5,8 +5,6 @@ the cluster nor a generator can shift it. The load is thus an open loop: a stall
 everything that was due during it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Plots results: a run's lag over time and percentile curve, and the rates under overload."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ Each generator pickles its record to one file when it stops, and `accounting` me
 execution takes 35 bytes, so an hour at 10,000/s takes about a gigabyte.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import Counter
 from collections.abc import Mapping, Sequence

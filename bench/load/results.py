@@ -1,7 +1,5 @@
 """Computes the results of a run, which `timeball bench` prints as one JSON object."""
 
-from __future__ import annotations
-
 from array import array
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The cluster benchmarks: each builds a plan, runs it with the driver, and computes results."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from contextlib import AbstractAsyncContextManager

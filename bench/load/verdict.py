@@ -1,7 +1,5 @@
 """States a load benchmark's result in one sentence, with the measured causes of a missed rate."""
 
-from __future__ import annotations
-
 import math
 import os
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Each holds timers that are due over an hour. A fifth are cancelled, like leases 
 time. The rest fire as the clock advances over the hour in `STEPS` equal steps.
 """
 
-from __future__ import annotations
-
 import bisect
 import heapq
 import random

@@ -1,7 +1,5 @@
 """Runs the shop's workers and submits its jobs, against TIMEBALL_URLS, until it is signalled."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -1,7 +1,5 @@
 """The shop's tasks. They only sleep, log and sometimes fail."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -4,8 +4,6 @@ They compare the workers' recorded history and the cluster's final listings with
 that `reference` computes.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator

@@ -16,8 +16,6 @@ partition silences the cluster for about 6 s, so nothing is coalesced unless the
 slow.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 

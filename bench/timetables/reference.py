@@ -7,8 +7,6 @@ expression has to be parsed.
 A time between the create request and its response is expected only if it ran.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

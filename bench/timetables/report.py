@@ -1,7 +1,5 @@
 """The report of `timeball bench timetables`: lag by fault, occurrence counts and the verdict."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Mapping, Sequence

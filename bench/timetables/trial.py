@@ -1,7 +1,5 @@
 """The recurring-jobs trial: many jobs that fire together, workers, and precisely timed faults."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -1,7 +1,5 @@
 """Starts the system's Chromium through Playwright, which is imported only when it is needed."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import AsyncIterator

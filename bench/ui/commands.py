@@ -3,8 +3,6 @@
 Each compares two sides in turn: a small and a large cluster, or runs with and without overviews.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import statistics

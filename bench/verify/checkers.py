@@ -7,12 +7,9 @@ of the cluster's internals, so a bug there cannot hide itself.
 A checker that examined nothing has proved nothing; `examined` shows that.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
 
 import msgspec
 
@@ -25,8 +22,6 @@ from timeball.bench.verify.history import (
 )
 from timeball.bench.verify.run import Run, instant_ms
 from timeball.client.messages import After, At, Cron, Every
-
-T = TypeVar("T")
 
 SETTLED_MS = 2_000
 """Work due this long before the final state was read must have been delivered by then."""
@@ -59,7 +54,7 @@ class Finding(msgspec.Struct):
     examined: int = 0
     violations: list[Violation] = []
 
-    def examine(self, items: Iterable[T]) -> Iterator[T]:
+    def examine[T](self, items: Iterable[T]) -> Iterator[T]:
         """Count each item as it is taken."""
         for item in items:
             self.examined += 1

@@ -9,8 +9,6 @@ Timestamps are epoch microseconds (`…_us`) when the harness measures them, and
 (`…_ms`) when they come from the protocol.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterable

@@ -6,8 +6,6 @@ the timing wheel, the commit on a majority of disks, and the network. It is repo
 faults.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 

@@ -7,8 +7,6 @@ evidence. The cluster's records do not: they would call a lease "released" that 
 None of this excuses a worker that has dropped the success of a handler; see `_dropped_successes`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from itertools import pairwise

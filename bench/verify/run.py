@@ -3,13 +3,10 @@
 Checkers and metrics read only this. They know the protocol, but not the cluster's internals.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from functools import cached_property
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -24,10 +21,6 @@ from timeball.bench.verify.history import (
 )
 from timeball.client.messages import ExecutionView, JobView
 
-E = TypeVar("E", bound=Event)
-T = TypeVar("T")
-K = TypeVar("K")
-
 
 def instant_ms(text: str) -> int:
     """Convert an RFC 3339 timestamp to epoch milliseconds; raises ValueError without an offset."""
@@ -37,7 +30,7 @@ def instant_ms(text: str) -> int:
     return round(instant.timestamp() * 1000)
 
 
-def grouped(items: Iterable[T], key: Callable[[T], K]) -> defaultdict[K, list[T]]:
+def grouped[T, K](items: Iterable[T], key: Callable[[T], K]) -> defaultdict[K, list[T]]:
     """Return the items by key, in their order."""
     groups = defaultdict(list)
     for item in items:
@@ -52,7 +45,7 @@ class Run:
         self.events = events
         self.final = final
 
-    def of(self, kind: type[E]) -> list[E]:
+    def of[E: Event](self, kind: type[E]) -> list[E]:
         """Return all events of a kind, in order of time."""
         return [event for event in self.events if isinstance(event, kind)]
 

@@ -9,8 +9,6 @@ their positions. Copies would grow with the square of the conversation, and woul
 replay does not assign again.
 """
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import functools
@@ -174,7 +172,7 @@ def _find(name: str, script: str | None) -> Any:
     module = module_here(module, path, script)
     try:
         return functools.reduce(getattr, path.split("."), sys.modules[module])
-    except (AttributeError, KeyError):
+    except AttributeError, KeyError:
         raise CheckpointMismatch(f"no imported module has the class {name}") from None
 
 

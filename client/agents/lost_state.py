@@ -4,8 +4,6 @@ Only data is stored: the object's public fields, and the dataclasses, models and
 Any other object counts as a client, which may hold secrets and be shared between jobs.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from collections import deque
@@ -65,7 +63,7 @@ class Watch:
         for change in [] if self._has_run else stored[_CHANGES]:
             try:
                 _make(self._state, change)
-            except (LookupError, AttributeError, TypeError, ValueError):
+            except LookupError, AttributeError, TypeError, ValueError:
                 text = (
                     f"a tool has changed {change['path']} in the agent's deps or context, which a "
                     "replay cannot restore. Assign JSON data, or dataclasses and Pydantic models "

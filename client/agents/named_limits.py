@@ -6,8 +6,6 @@ The acquisitions `support/limits` and `support/limits 2` pay for `support/model`
 With the model as a key, a hold after a 429 need not stop a fallback.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from datetime import timedelta

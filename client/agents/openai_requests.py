@@ -1,7 +1,5 @@
 """Reads the question in a request of the OpenAI Agents SDK, and notices a truncated stream."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import AsyncIterator, Iterator
 from typing import Any

@@ -5,8 +5,6 @@ send one, and the OpenAI client hides their `[DONE]`. So a hook of its HTTP clie
 before that line. A stream that is really cut off has no such line, and stays as it is.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import AsyncIterator, Iterator

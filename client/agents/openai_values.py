@@ -3,8 +3,6 @@
 The first run continues from the stored form too, so it sees the same values as each replay.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import AsyncIterator, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Reads the question in a request of Pydantic AI, and notices a truncated stream."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from typing import Any

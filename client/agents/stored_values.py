@@ -1,7 +1,5 @@
 """Stores a value of any type as JSON data, where no annotation says how to restore it."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import functools
@@ -71,7 +69,7 @@ def load_value(stored: Any) -> Any:
                 kind = _class_named(name, stored.get(SCRIPT_FIELD))
                 value = _adapter(kind).validate_python(data, strict=False)
                 return _with_zones(value, stored["zones"]) if "zones" in stored else value
-            except (KeyError, AttributeError, ValueError):  # a deploy has changed the class
+            except KeyError, AttributeError, ValueError:  # a deploy has changed the class
                 return data
         case {"@text": text, "repr": representation}:
             shown = _Shown(text)

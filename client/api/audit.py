@@ -1,7 +1,5 @@
 """The client method that searches the audit log."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import AsyncIterator
 

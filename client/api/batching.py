@@ -10,15 +10,13 @@ gets a new id only when no earlier request can create it: none was lost, or the 
 a job under the batch's id, and so applies nothing else under it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import re
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -47,8 +45,6 @@ _REFUSED = "a response was lost, so the job may have been created. The repeat wa
 _FINAL_ERRORS = (errors.InvalidRequest, errors.NotFound, errors.Conflict)
 """A single create raises these even if it has lost a response."""
 
-E = TypeVar("E", asyncio.Event, threading.Event)
-
 
 class _Request(NamedTuple):
     request_id: str
@@ -56,7 +52,7 @@ class _Request(NamedTuple):
     places: list[int]
 
 
-class _Batch(Generic[E]):
+class _Batch[E: (asyncio.Event, threading.Event)]:
     """The jobs of one shared request, by their place in the order of joining."""
 
     def __init__(self, ready: E, earliest_ms: int, latest_ms: int) -> None:
@@ -246,7 +242,7 @@ def _single_error(error: errors.TimeballError) -> errors.TimeballError:
     return errors.from_problem(problem)
 
 
-class CreateBatcher(ABC, Generic[E]):
+class CreateBatcher[E: (asyncio.Event, threading.Event)](ABC):
     """The creates of one client. With `gather_ms`, every call waits that long for others."""
 
     def __init__(self, event: Callable[[], E], gather_ms: int | None) -> None:

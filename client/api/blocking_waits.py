@@ -5,8 +5,6 @@ worker's own client also refuses bounded waits for jobs. Any other wait works, w
 A wait for something that has already ended is no wait.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 import traceback

@@ -5,17 +5,13 @@ rescheduled. Its first request sets the deadline, and later ones get the time th
 the methods that it calls. Work that grows with the data, such as a page or a batch, `renew`s it.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from timeball.client.transport.scopes import ContextValue
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -41,7 +37,7 @@ def _active() -> _Deadline | None:
     return deadline if deadline is not None and deadline.is_active else None
 
 
-def shared_by(method: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
+def shared_by[T](method: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
     """Give each call of a method a deadline, unless its caller has one."""
 
     @functools.wraps(method)
@@ -87,7 +83,7 @@ def renew() -> None:
         deadline.at_ms = None
 
 
-def renewing(parts: Iterable[T]) -> Iterator[T]:
+def renewing[T](parts: Iterable[T]) -> Iterator[T]:
     """Yield the parts of some work, and renew the deadline between them."""
     for index, part in enumerate(parts):
         if index:
@@ -95,11 +91,11 @@ def renewing(parts: Iterable[T]) -> Iterator[T]:
         yield part
 
 
-def hidden_from(sending: Awaitable[T]) -> Awaitable[T]:
+def hidden_from[T](sending: Awaitable[T]) -> Awaitable[T]:
     """Keep the deadline from what a transport runs: that of a test cluster runs whole jobs."""
     return sending if _CURRENT.get() is None else _without_deadline(sending)
 
 
-async def _without_deadline(sending: Awaitable[T]) -> T:
+async def _without_deadline[T](sending: Awaitable[T]) -> T:
     with ContextValue(_CURRENT, None):
         return await sending

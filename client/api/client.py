@@ -9,8 +9,6 @@ making it again. The creates opt out of one deadline for the whole method (`one_
 middleware and any number of batches take their own time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import count, repeat

@@ -5,8 +5,6 @@ argument means "none, whatever the environment says". If neither has an address,
 has the next in line. No error of this module contains the key.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re
@@ -206,7 +204,7 @@ def hides_variable(urls: Sequence[str]) -> bool:
     named = os.environ.get(URLS_VARIABLE, "").strip() or _setting_of_django() or ""
     try:
         return bool(named) and parse_urls(named) != list(urls)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return True
 
 

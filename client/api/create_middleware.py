@@ -1,15 +1,9 @@
 """The middleware around creates, which `timeball.client.middleware` describes and exports."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 from timeball.client.errors import TimeballError
 from timeball.client.messages import JobCreated, NewJob
-
-Given = TypeVar("Given")
-Made = TypeVar("Made")
 
 Create = Callable[[NewJob], Awaitable[JobCreated]]
 CreateMiddleware = Callable[[NewJob, Create], Awaitable[JobCreated]]
@@ -60,7 +54,7 @@ async def create_through(
     return results
 
 
-def chain(
+def chain[Given, Made](
     middleware: Sequence[Callable[[Given, Callable[[Given], Awaitable[Made]]], Awaitable[Made]]],
     last: Callable[[Given], Awaitable[Made]],
 ) -> Callable[[Given], Awaitable[Made]]:
@@ -71,7 +65,7 @@ def chain(
     return last
 
 
-def _before(
+def _before[Given, Made](
     one: Callable[[Given, Callable[[Given], Awaitable[Made]]], Awaitable[Made]],
     following: Callable[[Given], Awaitable[Made]],
 ) -> Callable[[Given], Awaitable[Made]]:

@@ -1,7 +1,5 @@
 """The client method that erases finished jobs (decision 0054)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator, Awaitable
 from typing import Any, Unpack, cast

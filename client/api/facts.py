@@ -8,8 +8,6 @@ on its `logged` and `takes`, so these must not change after a release.
 A read of one job, workflow or bulk action goes through `handlers.read_log` in the same way.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import threading
@@ -18,7 +16,7 @@ from contextlib import aclosing
 from contextvars import ContextVar
 from dataclasses import dataclass
 from types import SimpleNamespace
-from typing import Any, Literal, NamedTuple, TypeVar, cast, get_args, get_type_hints
+from typing import Any, Literal, NamedTuple, cast, get_args, get_type_hints
 
 from timeball.client.api import call_deadline
 from timeball.client.definitions.times import Duration
@@ -28,8 +26,6 @@ from timeball.client.transport.scopes import ContextValue
 
 Send = Callable[[Sequence[Any], Mapping[str, Any]], Awaitable[Any]]
 """Makes a call with these positional and keyword arguments."""
-Method = TypeVar("Method", bound=Callable[..., Any])
-T = TypeVar("T")
 
 LOGGED: ContextVar[Any] = ContextVar("timeball_logged", default=None)
 """The execution whose log has already seen the current call."""
@@ -80,7 +76,7 @@ class Facts:
     """Whether its requests share a deadline; see `call_deadline`. False if it runs middleware, or
     takes as long as its work does. Iterators and the methods of workers never have one."""
 
-    def __call__(self, method: Method) -> Method:
+    def __call__[Method: Callable[..., Any]](self, method: Method) -> Method:
         FACTS[method.__name__] = self
         METHODS[method.__name__] = method
         first = method.__code__.co_varnames[1:2]
@@ -123,7 +119,7 @@ def wait_limit(method: str, kwargs: Mapping[str, Any]) -> Duration | None:
     return keywords.get("wait_ms") if keywords.get("follow", True) else 0
 
 
-def _logged(method: Method) -> Method:
+def _logged[Method: Callable[..., Any]](method: Method) -> Method:
     """Pass a method through the run's logs. Its return annotation decodes the stored result."""
 
     @functools.wraps(method)
@@ -141,9 +137,9 @@ def _logged(method: Method) -> Method:
     return cast("Method", call)
 
 
-def _logged_iterator(method: Method) -> Method:
+def _logged_iterator[Method: Callable[..., Any]](method: Method) -> Method:
     @functools.wraps(method)
-    async def iterate(client: Any, /, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
+    async def iterate(client: Any, /, *args: Any, **kwargs: Any) -> AsyncGenerator[Any]:
         async with (
             aclosing(method(client, *args, **kwargs)) as live,
             aclosing(items_through_log(method.__name__, args, kwargs, live)) as items,
@@ -179,7 +175,7 @@ def _read_of(method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Rea
     return Read(given, f"{method}{[*args[1:], *others]!a}", result_type(method))
 
 
-async def remembered(read: Read, send: Callable[[], Awaitable[T]]) -> T:
+async def remembered[T](read: Read, send: Callable[[], Awaitable[T]]) -> T:
     """Return what `send` returns, or has returned in an earlier run if its job has expired."""
     if (context := calling_execution()) is None:
         return await send()
@@ -209,15 +205,15 @@ def was_own(given: str, owner_prefix: str) -> bool:
 
 
 def items_through_log(
-    method: str, args: Sequence[Any], kwargs: Mapping[str, Any], items: AsyncGenerator[Any, None]
-) -> AsyncGenerator[Any, None]:
+    method: str, args: Sequence[Any], kwargs: Mapping[str, Any], items: AsyncGenerator[Any]
+) -> AsyncGenerator[Any]:
     """Like `through_log`, for an iterator. The caller closes both."""
     if read := _read_of(method, args, kwargs):
         items = calling_execution().enqueues().reads().iterate(read, items)
     return items
 
 
-async def as_logged(send: Callable[[], Awaitable[T]]) -> T:
+async def as_logged[T](send: Callable[[], Awaitable[T]]) -> T:
     """Make a call whose parts the running execution does not log again."""
     with ContextValue(LOGGED, calling_execution()):
         return await send()
@@ -248,7 +244,7 @@ async def through_log(
     return await as_logged(lambda: start(method, args, kwargs, send, is_transactional, blocking))
 
 
-async def change_found(
+async def change_found[T](
     subject: Sequence[str],
     find: Callable[[], Awaitable[str]],
     change: Callable[[str], Awaitable[T]],

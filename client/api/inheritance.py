@@ -4,18 +4,14 @@ The new job lists such fields as `derived`. They do not identify its request, so
 or the replay of a durable task still recognises it when they change.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
 from timeball.client.messages import UNSTATED, NewJob, Recurring, inheritable
 from timeball.client.runtime.running import calling_execution
-
-Job = TypeVar("Job", bound=NewJob)
 
 
 def passed_on(running: Any) -> dict[str, Any]:
@@ -58,7 +54,7 @@ def with_derived(options: Mapping[str, Any], values: Mapping[str, Any]) -> Mappi
     return {**options, **values, "derived": (*options.get("derived", ()), *values)}
 
 
-def inheriting(job: Job) -> Job:
+def inheriting[Job: NewJob](job: Job) -> Job:
     """Like `with_inherited`, for a job that no task has made. A default counts as not stated."""
     if calling_execution() is None:
         return job

@@ -4,11 +4,9 @@ To add an optional job field, add it to `LaterJobOptions`, `JobPut` and `JobOpti
 Every method that takes these keywords then accepts it, in both clients.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -26,8 +24,6 @@ from timeball.client.messages import (
 )
 from timeball.client.messages.options import JobOptionKeywords
 from timeball.client.messages.validation import suggestion
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class JobKeywords(JobOptionKeywords, total=False):
@@ -90,7 +86,7 @@ def job_fields(given: Mapping[str, Any], allowed: Collection[str], caller: str) 
     return fields
 
 
-def shows_keywords(keywords: type) -> Callable[[F], F]:
+def shows_keywords[F: Callable[..., Any]](keywords: type) -> Callable[[F], F]:
     """Make `help()` and `inspect.signature` list `**options` or `**filters` one by one."""
 
     def decorate(function: F) -> F:
@@ -101,7 +97,7 @@ def shows_keywords(keywords: type) -> Callable[[F], F]:
                 name,
                 inspect.Parameter.KEYWORD_ONLY,
                 default=None if rest.name == "filters" or name == "retry" else _DEFAULTS[name],
-                annotation=getattr(annotation, "__forward_arg__", annotation),
+                annotation=annotation,
             )
             for name, annotation in keywords.__annotations__.items()
         ]

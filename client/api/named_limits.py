@@ -1,7 +1,5 @@
 """Client methods that read, change, pause and hold named limits and their keys."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from datetime import datetime, timedelta
 from typing import Any

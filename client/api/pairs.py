@@ -1,7 +1,5 @@
 """Gives one client both forms, asynchronous and blocking, for use in any thread or event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -6,8 +6,6 @@ API key and middleware, and it also works in the virtual cluster, which has no a
     SyncClient ── Request ──▶ (thread or pipe) ──▶ ProxyTarget, in the worker's event loop
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import inspect
@@ -67,7 +65,7 @@ class ProxyTarget:
         self.write_checkpoint = write_checkpoint
         self.handover_of = handover_of
         self.loop = loop or asyncio.get_running_loop()
-        self._iterators: dict[int, AsyncGenerator[Any, None]] = {}
+        self._iterators: dict[int, AsyncGenerator[Any]] = {}
         self._numbers = itertools.count()
 
     def scoped(self) -> ProxyTarget:
@@ -150,7 +148,7 @@ class _Proxy(Forwarder):
             async for item in items:
                 yield item
 
-    async def _items(self, call: Request) -> AsyncGenerator[Any, None]:
+    async def _items(self, call: Request) -> AsyncGenerator[Any]:
         number = self._perform(call)
         try:
             while items := self._perform(Request("next", number)):

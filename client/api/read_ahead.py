@@ -5,8 +5,6 @@ was read ahead is dropped as soon as the client sees a later state of the cluste
 after `FRESH_MS`. It is then as current as the response of a follower.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 from typing import NamedTuple
 

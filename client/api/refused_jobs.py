@@ -1,7 +1,5 @@
 """Turns the refusals among the results of a batch into an error, and back."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from typing import Any
 

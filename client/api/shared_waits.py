@@ -6,8 +6,6 @@ as behind a proxy that lacks the route, each wait polls by itself for a while, a
 error.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Awaitable, Callable

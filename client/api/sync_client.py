@@ -12,8 +12,6 @@ That needs no event loop and no thread, so it also works inside a running loop a
               wake a blocked thread, so such a call blocks in short slices, and checks in between.
 """
 
-from __future__ import annotations
-
 import inspect
 import time
 from collections.abc import (
@@ -28,7 +26,7 @@ from collections.abc import (
 from functools import cache, partial
 from random import Random
 from types import MethodType, TracebackType
-from typing import Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, NoReturn, Self
 
 from timeball.client.api import facts
 from timeball.client.api.base import Transport
@@ -51,21 +49,18 @@ from timeball.client.transport.http import SyncTransport
 from timeball.client.transport.injected import raise_if_injected
 from timeball.client.transport.outage import drop_frames
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 _ID_ARGUMENTS = ("execution_id", "message_id", "workflow_id", "bulk_id")
 """The keywords that name what a method waits for, in the order of its parameters."""
 
 
-def blocking(
+def blocking[**P, T](
     method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[SyncClient, P], T]:
     """Wrap a coroutine method of `Client` as a blocking method of `SyncClient`."""
     return _wrap(method, is_iterator=False)
 
 
-def iterating(
+def iterating[**P, T](
     method: Callable[Concatenate[Client, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[SyncClient, P], Iterator[T]]:
     """Wrap an async iterator method of `Client` as an iterator method of `SyncClient`."""
@@ -449,7 +444,7 @@ def _iterate_blocking(
         run_sync(items.aclose())
 
 
-def run_sync(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_sync[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never suspends."""
     try:
         coroutine.send(None)

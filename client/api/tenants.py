@@ -1,7 +1,5 @@
 """Client methods that list, pause and resume tenants."""
 
-from __future__ import annotations
-
 from timeball.client.api import facts
 from timeball.client.api.base import BaseClient, segment
 from timeball.client.errors import InvalidRequest

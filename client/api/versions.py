@@ -1,7 +1,5 @@
 """Client methods for the versions of apps and the runs that are pinned to them."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from timeball.client import messages

@@ -1,7 +1,5 @@
 """Explains a wait that has timed out, or that would never end."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable
 

@@ -8,8 +8,6 @@ A withdrawal runs in the background, so that the caller's deadline holds. If it 
 repeated together with the others that have.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

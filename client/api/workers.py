@@ -1,7 +1,5 @@
 """Client methods that list workers, and instruct them to go quiet, terminate or resume."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 
 from timeball.client import messages

@@ -1,7 +1,5 @@
 """Client methods that create, read, cancel and retry workflows."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import AsyncIterator, Awaitable, Mapping
 from itertools import islice

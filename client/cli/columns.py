@@ -5,8 +5,6 @@ free text are clipped. Any other column is shown whole or not at all, because ha
 mislead.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The top-level commands by purpose, so that `timeball --help` need import none of them."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

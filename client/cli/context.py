@@ -1,14 +1,12 @@
 """Options and error handling shared by all commands that call a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import os
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import aclosing, contextmanager, nullcontext, suppress
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import click
 from click.core import ParameterSource
@@ -30,8 +28,6 @@ from timeball.client.errors import IncompleteHistoryWarning, NotFound, TimeballE
 from timeball.client.messages import MAX_BATCH, MAX_INDEX, Consistency, HistoryStatus
 from timeball.client.transport.directory.access import only_existing
 
-T = TypeVar("T")
-
 _BRIEF_MS = 2_000
 _ADDING = ("apply", "create", "declare", "import", "put", "set")
 """The commands that make sense in an empty cluster. Only they set up a new `dir:` address."""
@@ -49,7 +45,7 @@ class CliContext(NamedTuple):
         """The context for a lookup that the command can do without."""
         return self._replace(timeout_ms=min(self.timeout_ms, _BRIEF_MS))
 
-    def call(self, request: Callable[[Client], Awaitable[T]]) -> T:
+    def call[T](self, request: Callable[[Client], Awaitable[T]]) -> T:
         """Run `request` with a client. An API error ends the command with exit code 1."""
 
         async def run() -> T:
@@ -63,7 +59,7 @@ class CliContext(NamedTuple):
             warnings.showwarning = lambda message, *_source, **_stream: output.warn(message)
             return asyncio.run(run())
 
-    def run(self, request: Callable[[Client], Awaitable[T]], render: Callable[[T], str]) -> T:
+    def run[T](self, request: Callable[[Client], Awaitable[T]], render: Callable[[T], str]) -> T:
         """Call `request`, and print its response as `show` does. Warn if its history has gaps."""
         response = self.call(request)
         history: HistoryStatus | None = getattr(response, "history", None)
@@ -72,14 +68,14 @@ class CliContext(NamedTuple):
         self.show(response, render)
         return response
 
-    def collect(
+    def collect[T](
         self, listing: Callable[..., AsyncIterator[T]], limit: int, /, **filters: Any
     ) -> list[T]:
         """Return the first `limit` items of `listing`, a method of `Client` such as `jobs`."""
         filters["page_size"] = min(limit, MAX_BATCH)
         return noting_limit(self.call(lambda client: take(listing(client, **filters), limit)))
 
-    def collect_current(
+    def collect_current[T](
         self, listing: Callable[..., AsyncIterator[T]], limit: int, /, **filters: Any
     ) -> list[T]:
         """Like `collect`, but from a node that has a leader. Warn if none has."""
@@ -95,12 +91,12 @@ class CliContext(NamedTuple):
 
         return noting_limit(self.call(request))
 
-    def show(self, response: T, render: Callable[[T], str]) -> None:
+    def show[T](self, response: T, render: Callable[[T], str]) -> None:
         """Print `response` as JSON if --json was given, and as `render` formats it otherwise."""
         click.echo(output.as_json(response) if self.as_json else render(response))
 
 
-def noting_limit(items: list[T]) -> list[T]:
+def noting_limit[T](items: list[T]) -> list[T]:
     """Say so if a list has stopped at the default of the command's --limit."""
     context = click.get_current_context()
     is_default = context.get_parameter_source("limit") is ParameterSource.DEFAULT
@@ -109,7 +105,7 @@ def noting_limit(items: list[T]) -> list[T]:
     return items
 
 
-async def take(listing: AsyncIterator[T], limit: int) -> list[T]:
+async def take[T](listing: AsyncIterator[T], limit: int) -> list[T]:
     """Return the first `limit` items of a client's list, and close it."""
     items: list[T] = []
     async with aclosing(cast("Any", listing)):

@@ -1,7 +1,5 @@
 """Warns, before something is deleted, of what its deletion undoes and of what brings it back."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import click

@@ -3,8 +3,6 @@
 Sensitive arguments are masked unless the user asks for them. A resumption continues its attempt.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Formats executions for export, one row each: JSON Lines, CSV, or the cells of a workbook."""
 
-from __future__ import annotations
-
 import csv
 import io
 import os

@@ -1,7 +1,5 @@
 """Renders a forecast of schedules as a histogram."""
 
-from __future__ import annotations
-
 import math
 import shlex
 from collections import Counter

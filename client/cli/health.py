@@ -1,7 +1,5 @@
 """Decides from a node's view of the cluster whether the cluster is degraded, and why."""
 
-from __future__ import annotations
-
 from timeball.client.messages import ClusterView, JoinProgress, JoinStage, QueueDetails
 
 EXIT_DEGRADED = 3

@@ -1,7 +1,5 @@
 """Asks the cluster what a name on the command line stands for: a job, task, queue or limit."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
@@ -60,7 +58,7 @@ def job_named(cli: CliContext, name: str, /, **parameters: Any) -> JobView:
         try:
             # Reading sensitive arguments unmasked would add an entry to the audit log.
             return await client.job_by_name(name, **read_options)
-        except (NotFound, InvalidRequest):
+        except NotFound, InvalidRequest:
             # A name that was given to `put_schedule` need not be valid as a job's name.
             if takes_given_names and (job := await _job_put_as(client, name)):
                 return job

@@ -1,11 +1,9 @@
 """Formats responses as plain text in aligned columns, or as JSON."""
 
-from __future__ import annotations
-
 import sys
 import textwrap
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import msgspec
@@ -14,7 +12,6 @@ from timeball.client.cli.columns import EMPTY_CELL, GAP, Column, display_width, 
 from timeball.client.messages import SMALL_VALUE_BYTES, describe_reference, is_reference
 from timeball.client.runtime.logs import printable
 
-T = TypeVar("T")
 _ABRIDGED_CHARACTERS = 1_000
 
 Row = dict[str, Any]
@@ -71,7 +68,7 @@ def table(
     return "\n".join(rendered)
 
 
-def table_of(
+def table_of[T](
     *, optional: Sequence[str] = (), unless_zero: Sequence[str] = ()
 ) -> Callable[[Callable[[T], Row]], Callable[[Iterable[T]], str]]:
     """Turn a function that returns the row of one item into one that renders a `table` of items.

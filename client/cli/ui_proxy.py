@@ -6,8 +6,6 @@ Every path must begin with a secret. A cookie would not do: a browser sends it t
 Every user can read a browser's arguments, so a browser is started with a `Ticket` instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import secrets

@@ -1,7 +1,5 @@
 """Where `timeball ui` sends requests: to the node of a directory, or over TLS to a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import html
 import re

@@ -4,8 +4,6 @@ Unlike in CSV, a cell has a type, so text is never evaluated or converted. What 
 limits is kept: a long text continues in further columns, and further rows go on another sheet.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import tempfile

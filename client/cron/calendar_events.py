@@ -1,7 +1,5 @@
 """Spells a systemd calendar event (`OnCalendar=`) as cron, for the error that rejects it."""
 
-from __future__ import annotations
-
 import re
 
 from timeball.client.cron.errors import TimetableError

@@ -7,8 +7,6 @@ shows whether an expression can ever match.
 A `day` counts from 1970-01-01; a day *in* a month counts from 1. Sunday is weekday 0.
 """
 
-from __future__ import annotations
-
 import calendar
 import datetime
 from bisect import bisect_left

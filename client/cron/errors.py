@@ -1,7 +1,5 @@
 """The error raised for an invalid recurring schedule."""
 
-from __future__ import annotations
-
 
 class TimetableError(ValueError):
     """A timetable is invalid. `field` names the field; `detail` gives the problem and remedy."""

@@ -6,8 +6,6 @@ syntax stored in the log. Requests may use more spellings, which `definitions/cr
 rewrites first.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from timeball.client.cron.days import MONTHS, WEEKDAYS, CronDays, DaysOfMonth, DaysOfWeek

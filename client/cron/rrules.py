@@ -1,7 +1,5 @@
 """Spells an iCalendar recurrence rule (RRULE, RFC 5545) as a schedule, for an error message."""
 
-from __future__ import annotations
-
 import re
 
 from timeball.client.cron.days import WEEKDAYS
@@ -38,7 +36,7 @@ def rrule_hint(text: str) -> str:
     start = re.search(r"DTSTART\S*:\d{8}T(\d\d)(\d\d)", text.upper())
     try:
         spelling = _spelling(parts, (start[1], start[2]) if start else ("0", "0"))
-    except (KeyError, ValueError, TimetableError):
+    except KeyError, ValueError, TimetableError:
         spelling = ""
     remedy = f"use {spelling}" if spelling else "this one has no equivalent Every or Cron"
     return f"this is an iCalendar RRULE, which Timeball does not read; {remedy}"

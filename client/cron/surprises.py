@@ -1,7 +1,5 @@
 """Finds valid cron expressions whose days are probably not those that their author means."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from timeball.client.cron.days import MONTHS, WEEKDAYS

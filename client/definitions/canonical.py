@@ -5,8 +5,6 @@ listed order, because that is what earlier releases hashed. Any other field foll
 only if it differs from its default. So never add a field or a class to these tables.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 from collections.abc import Callable, Iterator

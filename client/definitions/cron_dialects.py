@@ -5,8 +5,6 @@ same in every release. Text already in that form is unchanged. Another scheduler
 rejected, with its name and the equivalent here.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 

@@ -7,11 +7,9 @@
 | all others | the application | yes | yes |
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -32,8 +30,6 @@ APP_HEADER = "timeball-app"
 _PREFIX = "timeball-"
 _NAME = re.compile(r"[A-Za-z0-9_.:-]{1,64}")
 _CALL_KEYS = frozenset({"task", "headers", "types"})
-
-Job = TypeVar("Job", bound=NewJob)
 
 
 class TaskCall(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -113,7 +109,7 @@ def has_context(payload: object) -> bool:
     return APP_HEADER in payload.headers or any(map(is_passed_on, payload.headers))
 
 
-def ignoring_headers(job: Job) -> Job:
+def ignoring_headers[Job: NewJob](job: Job) -> Job:
     """Return a job whose idempotency key also matches a repeat with other headers."""
     if getattr(job, "idempotency_key", None) is None or not has_context(job.payload):
         return job

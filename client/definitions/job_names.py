@@ -1,7 +1,5 @@
 """The names and the owner of a task's recurring jobs. They are stored, so they must not change."""
 
-from __future__ import annotations
-
 import re
 
 from timeball.client.definitions.canonical import digest

@@ -5,8 +5,6 @@ task's sensitive arguments, but show keys and costs as they are. So a key or a c
 such an argument is refused. A `Masker` has a call's sensitive values, and recognises them.
 """
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import inspect
@@ -37,6 +35,7 @@ from timeball.client.messages import (
     tenant_text,
 )
 from timeball.client.messages.validation import suggestion
+from timeball.client.values.annotations import signature_of
 
 _KEY_TYPES = "a string, an integer, a UUID, a date, an enum, None or a tuple of those"
 _CUT_MARK = re.compile(r"(%2?)?#[0-9a-f]{32}\Z")
@@ -258,7 +257,7 @@ class Limit:
                 f"limit {self.name!r}: {method} takes an argument's name or a function, got "
                 f"{type(source).__name__}; for a fixed key, use .key(value)"
             )
-        parameters = inspect.signature(source).parameters.values()
+        parameters = signature_of(source).parameters.values()
         if inspect.iscoroutinefunction(source) or any(
             each.kind in (each.POSITIONAL_ONLY, each.VAR_POSITIONAL) for each in parameters
         ):
@@ -274,7 +273,7 @@ class Limit:
         for field in path:
             try:
                 value = value[field] if isinstance(value, Mapping) else getattr(value, field)
-            except (KeyError, AttributeError):
+            except KeyError, AttributeError:
                 raise TypeError(f"limit {self.name!r}: the arguments have no {text!r}") from None
         return value
 

@@ -1,7 +1,5 @@
 """Checks a schedule without a cluster, with the parser and the rules that nodes apply."""
 
-from __future__ import annotations
-
 import functools
 import zoneinfo
 

@@ -1,9 +1,7 @@
 """Chooses the time zone of a schedule that names none: that of its start, or else a default."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from msgspec.structs import asdict, replace
 
@@ -11,10 +9,8 @@ from timeball.client.messages import Cron, CronRule, Every, Interval, Recurring,
 from timeball.client.messages.schedules import DAY_MS, UNSTATED_ZONE, time_zone_of
 from timeball.client.messages.warnings import loses_time_of_day
 
-S = TypeVar("S")
 
-
-def with_zone(schedule: S, default: str | None) -> S:
+def with_zone[S](schedule: S, default: str | None) -> S:
     """Return a schedule whose rules and exclusions have their zone. Other values stay as they are.
 
     What has no zone afterwards runs in UTC.

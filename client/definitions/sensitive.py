@@ -4,12 +4,9 @@ A payload lists their names under "sensitive". The cluster masks them in its lis
 as `masked_payload`; see `cluster.search.arguments`.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re
-import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
@@ -35,7 +32,7 @@ _FIELD_NAME = re.compile(r"[A-Za-z_ -]*\d{0,3}")
 """A map's key that looks different, such as a mail address, is data."""
 _CRON_VARIABLES = frozenset({"SHELL", "PATH", "HOME", "MAILTO", "MAILFROM"})
 _MAX_SEARCHED = 300
-_MAX_SHARED_INT = 1024 if sys.version_info >= (3, 15) else 256
+_MAX_SHARED_INT = 1024
 """Python has only one object for each integer up to this one."""
 _ODDS = 10_000
 """A match of two numbers counts as a coincidence unless it is rarer than one in this many."""
@@ -240,7 +237,7 @@ def _starts(secret: str, text: str) -> Iterator[tuple[int, int]]:
     enough = secret[:_PART_CHARS]
     while (at := text.find(secret[:_LONG_CHARS], at)) >= 0:
         has_enough = text.startswith(enough, at)
-        end = at + sum(takewhile(bool, map(eq, secret, text[at : at + len(secret)])))
+        end = at + sum(takewhile(bool, map(eq, secret, text[at : at + len(secret)], strict=False)))
         # The first dot of an ellipsis may happen to continue the secret.
         if has_enough or text.startswith(_ELLIPSES, end) or text.startswith(_ELLIPSES, end - 1):
             yield at, end

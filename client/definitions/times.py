@@ -4,8 +4,6 @@ In the same pass, the exception classes of a retry policy become their names, an
 key and cost. The client does the conversion, so it works with nodes of any release.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import time
@@ -13,7 +11,7 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
 from itertools import repeat
 from operator import attrgetter
-from typing import Any, TypeVar, get_args, get_origin
+from typing import Any, get_args, get_origin
 
 import msgspec
 from msgspec import UNSET
@@ -34,8 +32,6 @@ from timeball.client.messages.warnings import (
 )
 from timeball.client.runtime.local_zone import local_time_zone
 from timeball.client.runtime.mistakes import UsageWarning, warn_of_mistake
-
-T = TypeVar("T")
 
 _MILLISECOND = timedelta(milliseconds=1)
 _HOUR = timedelta(hours=1)
@@ -131,7 +127,7 @@ def zone_name(zone: str | tzinfo, field: str) -> str:
     )
 
 
-def normalized(message: T, prefix: str = "") -> T:
+def normalized[T](message: T, prefix: str = "") -> T:
     """Return a request with its time fields converted; anything else is returned as it is.
 
     Payloads and results are not touched. Raises `InvalidRequest`, naming the field, and issues a
@@ -154,7 +150,7 @@ def normalized(message: T, prefix: str = "") -> T:
     return message
 
 
-def all_normalized(messages: Sequence[T]) -> Sequence[T]:
+def all_normalized[T](messages: Sequence[T]) -> Sequence[T]:
     """Apply `normalized` to each. Most batches need no change, which is checked field by field."""
     kinds = set(map(type, messages))
     if len(kinds) != 1:

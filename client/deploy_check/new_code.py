@@ -5,8 +5,6 @@ missing task is an error only if the job seems to be this program's: by its task
 module or queue. A *verdict* is a problem that was found, so None means that there is none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

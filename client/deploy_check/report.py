@@ -1,7 +1,5 @@
 """What a check has found. Jobs with the same kind of finding share one entry."""
 
-from __future__ import annotations
-
 import re
 from typing import Literal, NamedTuple
 

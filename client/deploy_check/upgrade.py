@@ -4,8 +4,6 @@ These are the changes that no import refuses. Whether one hurts depends on what 
 none is an error. Recent jobs stand for what the callers will go on sending.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable, Iterator
 from typing import Any, NamedTuple
 

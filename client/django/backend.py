@@ -1,9 +1,6 @@
 """`TimeballBackend`, which enqueues Django tasks as jobs or outbox rows and reads the results."""
 
-from __future__ import annotations
-
 import functools
-import inspect
 import re
 import sys
 import uuid
@@ -48,6 +45,7 @@ from timeball.client.outbox.table import OutboxTable, StoredRow
 from timeball.client.outbox.waiting import COMMIT_PREFIX
 from timeball.client.tasks import Envelope, Task
 from timeball.client.tasks.tenants import TenantArgument, checked_path, tenant_argument
+from timeball.client.values.annotations import signature_of
 
 _OPTIONS = (
     *BACKEND_WHERE,
@@ -137,7 +135,7 @@ class TimeballBackend(backends.BaseTaskBackend):
     def _tenant_argument(self, task: DjangoTask) -> TenantArgument | None:
         """Return where a task's calls have their tenant. Raises `ImproperlyConfigured`."""
         path = self._tenant_path
-        signature = inspect.signature(task.func)
+        signature = signature_of(task.func)
         return tenant_argument(task.module_path, path, signature, is_own=False) if path else None
 
     @property
@@ -234,7 +232,7 @@ class TimeballBackend(backends.BaseTaskBackend):
             envelope = msgspec.convert(self.client._load_payload(payload), Envelope)
             task = _find(envelope.task)
             call = jobs.call_of(task, envelope.args, datetime.fromisoformat(job.created_at))
-        except (NotFound, InvalidRequest, msgspec.ValidationError):
+        except NotFound, InvalidRequest, msgspec.ValidationError:
             raise exceptions.TaskResultDoesNotExist(result_id) from None
         result = jobs.new_result(task, call, execution_id, execution.queue)
         jobs.add_execution(result, self.client._load_result(execution))

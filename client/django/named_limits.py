@@ -1,20 +1,16 @@
 """Named limits for tasks of Django's Tasks API, whose decorator takes no options of a backend."""
 
-from __future__ import annotations
-
-import inspect
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from timeball.client.definitions.named_limits import AnyLimit, Limit, as_limits, resolve_limits
 from timeball.client.messages import LimitUse
-
-F = TypeVar("F", bound=Callable[..., Any])
+from timeball.client.values.annotations import signature_of
 
 _ATTRIBUTE = "timeball_limits"
 
 
-def limited(*limits: AnyLimit) -> Callable[[F], F]:
+def limited[F: Callable[..., Any]](*limits: AnyLimit) -> Callable[[F], F]:
     """Give a Django task named limits. Put it below Django's `@task`.
 
     Raises TypeError if a limit names an argument that the function lacks.
@@ -27,7 +23,7 @@ def limited(*limits: AnyLimit) -> Callable[[F], F]:
             raise TypeError("put @limited(...) below @task, directly on the function")
         for limit in checked:
             if isinstance(limit, Limit):
-                limit.check_arguments(inspect.signature(function), function.__qualname__)
+                limit.check_arguments(signature_of(function), function.__qualname__)
         # The function itself carries the limits, so that every copy that `using` makes has them.
         setattr(function, _ATTRIBUTE, (*getattr(function, _ATTRIBUTE, ()), *checked))
         return function
@@ -50,7 +46,7 @@ def limits_of(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tupl
 def by_name(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
     """Return the arguments of a call, with the defaults. Raises TypeError if they do not fit."""
     context = [None] if task.takes_context else []
-    bound = inspect.signature(task.func).bind(*context, *args, **kwargs)
+    bound = signature_of(task.func).bind(*context, *args, **kwargs)
     bound.apply_defaults()
     # `bound` nests the arguments that `**kwargs` collects, but a key may come from one of them.
     return {**kwargs, **bound.arguments}

@@ -1,9 +1,7 @@
 """The project's Tasks API: `django.tasks`, or its backport `django_tasks`.
 
-The backport is used before Django 6, and whenever it is in `INSTALLED_APPS`.
+The backport is used if it is in `INSTALLED_APPS`.
 """
-
-from __future__ import annotations
 
 from importlib import import_module
 from typing import TYPE_CHECKING
@@ -15,16 +13,13 @@ if TYPE_CHECKING:
     from django_tasks.utils import normalize_json
 else:
     try:
-        import django
         from django.conf import settings
 
-        _backport = django.VERSION < (6,) or (
-            settings.configured and "django_tasks" in settings.INSTALLED_APPS
-        )
+        _backport = settings.configured and "django_tasks" in settings.INSTALLED_APPS
         root = import_module("django_tasks" if _backport else "django.tasks")
     except ModuleNotFoundError as error:
         raise ModuleNotFoundError(
-            f"timeball.client.django needs Django 6, or Django 5.2 and django-tasks ({error})",
+            f"timeball.client.django needs Django 6.1 or newer ({error})",
             name=error.name,
         ) from error
     base, exceptions, signals, backends = (

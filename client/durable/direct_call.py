@@ -1,7 +1,5 @@
 """Calls a handler without a worker, for inline tests and dry replays."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

@@ -12,8 +12,6 @@ NonRetryable
     └── ReceiveTimeout   also a TimeoutError
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import blake2b
 

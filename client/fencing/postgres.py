@@ -16,8 +16,6 @@ another thread runs outside any block are not noticed, and join the open block's
 blocks commit when the outer one ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Awaitable, Iterator

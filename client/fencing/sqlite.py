@@ -8,8 +8,6 @@ connection:`` and `executescript` inside it. Both enforce that through the conne
 callback, so they remove any callback that you have set.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """The error for a write with an outdated fencing token."""
 
-from __future__ import annotations
-
 
 class StaleToken(Exception):
     """The write was rejected because a newer token has already written to `resource`.

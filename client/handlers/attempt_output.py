@@ -4,8 +4,6 @@ Heartbeats of many leases share one request, so a progress value that the node w
 never get into it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import suppress

@@ -10,12 +10,8 @@ All probes may hit bad items. That costs the good ones an attempt, so where it w
 letters, only an error that is typical of an outage counts as one. Earlier attempts confirm that.
 """
 
-from __future__ import annotations
-
 from random import Random
-from typing import Generic, NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import NamedTuple
 
 _FIRST_PAUSE_MS = 250
 _MAX_PAUSE_MS = 2_000
@@ -36,7 +32,7 @@ class Diagnosis(NamedTuple):
     """Whether the error is typical of an outage, as a failed connection is."""
 
 
-class BatchSearch(Generic[T]):
+class BatchSearch[T]:
     """The jobs of one batch that wait for another call. `seed` chooses the probes."""
 
     def __init__(self, seed: int) -> None:

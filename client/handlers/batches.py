@@ -6,11 +6,9 @@ whole, its jobs have no outcome yet, and `batch_search` chooses further calls wi
 A job with only one attempt gets no further call, and fails with the error of its first.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -37,7 +35,7 @@ from timeball.client.handlers.outcomes import (
 from timeball.client.messages import MAX_DELAY_MS, Delivery
 from timeball.client.workflows.follow_ups import EncodedFollowUps, FollowUps
 
-Outcomes: TypeAlias = dict[int, msgspec.Raw | BaseException | None]
+type Outcomes = dict[int, msgspec.Raw | BaseException | None]
 """An encoded result or an error, by the token of a job."""
 
 OUTCOMES_NOTE = "outcomes"

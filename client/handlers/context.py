@@ -1,7 +1,5 @@
 """`ExecutionContext`, which a handler receives, and the exceptions that control its retries."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

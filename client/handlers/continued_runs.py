@@ -8,8 +8,6 @@ which `$continued` lists. Any other difference still counts.
 A dead letter that is retried from a checkpoint keeps its ids, but its new generation has new keys.
 """
 
-from __future__ import annotations
-
 import re
 import uuid
 from collections.abc import Container, Iterator, Mapping, Sequence

@@ -1,19 +1,16 @@
 """What `receive_request` and `acquire` return."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Generic, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self
 
 from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.named_limits import AnyLimit
 
-T = TypeVar("T")
 Respond = Callable[[Any, Any, BaseException | str | None], Any]
 """Makes the durable call that stores a value with its annotation, or an error."""
 
 
-class _Received(Generic[T]):
+class _Received[T]:
     def __init__(self, message_id: str, value: T, respond: Respond) -> None:
         self.value = value
         self.id = message_id
@@ -23,7 +20,7 @@ class _Received(Generic[T]):
         return f"<request {self.id!r}>"
 
 
-class TaskRequest(_Received[T]):
+class TaskRequest[T](_Received[T]):
     """A request that `receive_request` has returned.
 
     Attributes:
@@ -43,7 +40,7 @@ class TaskRequest(_Received[T]):
         return call
 
 
-class SyncTaskRequest(_Received[T]):
+class SyncTaskRequest[T](_Received[T]):
     """A `TaskRequest` in a plain function. Its methods block."""
 
     def reply(self, value: Any = None, *, value_type: Any = None) -> None:

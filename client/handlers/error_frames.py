@@ -5,12 +5,7 @@ the garbage collector would free such a cycle. It counts objects rather than byt
 of dozens of jobs would pile up. A traceback with cleared frames can still be printed.
 """
 
-from __future__ import annotations
-
-import gc
-import sys
 import traceback
-from contextlib import suppress
 
 from timeball.client.handlers.context import ExecutionContext
 
@@ -33,24 +28,13 @@ def free_frames(context: ExecutionContext) -> None:
             seen[id(error)] = error
             pending += [error.__cause__, error.__context__]
             pending += error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-            _clear_frames(error)
+            traceback.clear_frames(error.__traceback__)  # leaves those that have not ended
             _drop_frames_of_asgiref(error)
     # The run keeps its calls and their errors in reference cycles too.
     if context.durable is not None:
         context.durable.free_values()
     if context.loss is not None:  # the context keeps it, and a cleared frame keeps its closure
         context.loss.__traceback__ = context.loss.__context__ = None
-
-
-def _clear_frames(error: BaseException) -> None:
-    for frame, _ in traceback.walk_tb(error.__traceback__):
-        # From 3.13 on, `clear` raises for a suspended frame instead of closing it.
-        if sys.version_info >= (3, 13):
-            with suppress(RuntimeError):  # it has not ended
-                frame.clear()
-        elif gc.is_tracked(frame):  # only once it has ended: `clear` would close a coroutine
-            frame.clear()
-            frame.f_locals  # noqa: B018 (updates the copy that an error tracker has caused)
 
 
 def _drop_frames_of_asgiref(error: BaseException) -> None:

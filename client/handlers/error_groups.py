@@ -1,7 +1,5 @@
 """Looks into exception groups, so that an error means the same inside a `TaskGroup`."""
 
-from __future__ import annotations
-
 import asyncio
 
 from timeball.client.handlers.context import ExecutionCancelled

@@ -11,8 +11,6 @@ Context variables follow a handler into a thread, but not into a process. Middle
 the worker, sets `PROCESS_SCOPE` instead, and the process enters that scope around the handler.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

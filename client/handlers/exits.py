@@ -9,8 +9,6 @@ An application may set a factory of its own at any time, as Sentry does. So a wo
 this one outermost, and its `set_task_factory` and `get_task_factory` refer to the one inside.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Coroutine, Generator
@@ -115,12 +113,14 @@ class _TaskFactory:
         self.previous = previous
         self.is_eager = False
         code = getattr(previous, "__code__", None)
-        if sys.version_info >= (3, 12) and code is asyncio.eager_task_factory.__code__:
+        if code is asyncio.eager_task_factory.__code__:
             # anyio's tasks must not start eagerly. It recognises asyncio's eager factory by these
             # two attributes, and then calls the constructor in the closure instead.
             lazy = _TaskFactory(None)
             self.is_eager = True
-            eager = asyncio.create_eager_task_factory(lambda run, loop, **x: lazy(loop, run, **x))
+            eager: Any = asyncio.create_eager_task_factory(
+                lambda run, loop, **x: lazy(loop, run, **x)
+            )
             self.__code__ = code
             self.__closure__ = eager.__closure__
 

@@ -4,8 +4,6 @@ Handlers inherit the context variables of their worker. After `app.app_context()
 all jobs would have one `flask.g` and one session of Flask-SQLAlchemy.
 """
 
-from __future__ import annotations
-
 import decimal
 import sys
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ own would see what the others drop or mask, and would turn `logging.basicConfig`
 A record is stored once. If a formatter changes its message or traceback, that text is stored.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

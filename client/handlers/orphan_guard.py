@@ -5,8 +5,6 @@ when the system closes that end. Linux's PR_SET_PDEATHSIG would reach only a dir
 thread in a handler's process cannot act while C code holds the GIL.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 

@@ -1,7 +1,5 @@
 """Carries the client calls of a handler in a process over the pipe to its worker."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import pickle

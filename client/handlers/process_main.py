@@ -14,8 +14,6 @@ When the pipe closes, the worker is dead. The running handler is notified that i
 and the process kills itself and its descendants after `ORPHAN_GRACE_MS`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import io
@@ -296,7 +294,7 @@ class _Child:
         while True:
             try:
                 message = self._pipe.recv()
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 self._end_as_orphan()
             if isinstance(message, Run):
                 # This thread creates the context, so that an `Interrupt` behind the `Run` finds it.

@@ -11,8 +11,6 @@ looks in the working directory first, and the worker's `sys.path` does too. A `s
 with `-P`, and imports such modules before it gets that path.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib

@@ -8,8 +8,6 @@ stay zombies until it waits for them. It cannot wait for any child without takin
 `subprocess`. So it forks: the child is the worker, and the parent only passes on signals and reaps.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -20,8 +20,6 @@ and missed, because that task asks several clusters.
                   answers it takes over, and an empty one closes the log
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import (
@@ -149,7 +147,7 @@ class ReadLog:
             self._add(Read(read.id, "state", str).key, 0, value.state)
         return value
 
-    async def iterate(self, read: Read, items: AsyncIterator[Any]) -> AsyncGenerator[Any, None]:
+    async def iterate(self, read: Read, items: AsyncIterator[Any]) -> AsyncGenerator[Any]:
         """Like `read`, for an iterator. Its reader may wait, or stop, after any item."""
         number = self._number_of(read)
         seen = _Items()

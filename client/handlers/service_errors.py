@@ -4,8 +4,6 @@ The error is only marked. A framework's own retries and fallbacks, and the task'
 clauses, see it first and unchanged. The mark counts if the error then fails the attempt.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ It imports SQLAlchemy only if the program has. A session is known by the event t
 transaction, which the first change of one of its objects does at the latest.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 import sys

@@ -7,8 +7,6 @@ The signals are blocked during the fork, because Python discards one that reache
 its handlers are reset.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import signal

@@ -5,8 +5,6 @@ is retried whatever `retry_on` says. So is a hard timeout. With `strict_retry`, 
 decides about that, the task's hooks and the death of its process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 

@@ -4,8 +4,6 @@ Python keeps no such record, so `Thread.start` and `ThreadPoolExecutor.submit` a
 process that runs handlers. The context variables that the work sees stay those of the pool.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import threading

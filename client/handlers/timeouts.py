@@ -4,8 +4,6 @@ Nothing is recorded while a handler runs. When one times out, its thread is foun
 stacks of all threads for its context.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading
@@ -89,7 +87,7 @@ def _threads_of(context: ExecutionContext) -> Iterator[tuple[list[FrameType], Fu
 
 def _variables_of(item: object) -> Context:
     """Return the context variables of an executor's work item that `asyncio.to_thread` made."""
-    function: Any = getattr(item, "fn", None) or getattr(item, "task", (None,))[0]  # since 3.14
+    function: Any = getattr(item, "task", (None,))[0]
     while not isinstance(owner := _owner_of(function), Context):
         if not (isinstance(function, partial) and function.args):
             return Context()

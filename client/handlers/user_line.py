@@ -1,7 +1,5 @@
 """Finds the line of a handler's own code that has led to a call."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -5,8 +5,6 @@ where it was opened. Only an async hook of a plain task cannot; see `_InEventLoo
 block, a hook cannot suppress an error: the job would succeed without a result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

@@ -5,8 +5,6 @@ A job gets the headers of the running job, then those of its task's options, the
 An argument that repeats a sensitive one of the running job is marked as sensitive too.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, partial

@@ -9,8 +9,6 @@ With Django, the queries of an async hook run in the thread of the plain code th
 use that thread's connection and transaction.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os
@@ -20,12 +18,13 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, Token, copy_context
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from timeball.client.messages import clip
 from timeball.client.runtime import django_project
 from timeball.client.runtime.running import EXECUTION
 from timeball.client.transport.scopes import can_wait_for, current_loop
+from timeball.client.values.annotations import signature_of
 
 Hook = Callable[[Any], object]
 HookKind = Literal[
@@ -34,7 +33,6 @@ HookKind = Literal[
 RUN_ASYNC_HOOK: ContextVar[Callable[[Any], object]] = ContextVar("timeball_run_async_hook")
 """Runs the async hooks of a plain task in an inline test cluster, which has no worker's loop."""
 _MISSING = object()
-T = TypeVar("T")
 
 
 class Hooks:
@@ -111,7 +109,7 @@ def _check(kind: HookKind, hook: Hook) -> None:
             "around_run takes one"
         )
     try:
-        inspect.signature(hook).bind(None)
+        signature_of(hook).bind(None)
     except ValueError:  # a built-in function without a signature
         pass
     except TypeError:
@@ -220,13 +218,13 @@ def await_with_asgiref(result: Awaitable[object], loop: asyncio.AbstractEventLoo
             error.__traceback__ = frames
 
 
-def in_new_thread(function: Callable[[], T]) -> T:
+def in_new_thread[T](function: Callable[[], T]) -> T:
     """Call a function where no event loop is running, with this thread's context variables."""
     with ThreadPoolExecutor(1) as executor:
         return executor.submit(copy_context().run, function).result()
 
 
-def run_in_new_loop(work: Coroutine[Any, Any, T]) -> T:
+def run_in_new_loop[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to its end in this thread, or in another if this one runs an event loop."""
     if current_loop() is not None:
         return in_new_thread(lambda: run_in_new_loop(work))

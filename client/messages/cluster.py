@@ -245,7 +245,7 @@ class ClusterView(Answer, frozen=True, kw_only=True):
     last_backup_age_ms: int | UnsetType | None = UNSET
     """How long ago a backup was last confirmed as stored; null if none was. Absent if the caller
     may not read the whole cluster."""
-    expiries: "tuple[Finding, ...]" = ()
+    expiries: tuple[Finding, ...] = ()
     """The API keys in use that expire soon, and an overdue backup."""
     pause: ClusterPause | None = None
     """Set while the cluster is paused."""

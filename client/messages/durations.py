@@ -9,14 +9,11 @@ import functools
 import inspect
 from collections.abc import Callable, Collection, Mapping
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
 from timeball.client.messages.hints import refuse_keywords
-
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 
 _IRREGULAR = {"initial_delay": "initial_ms", "max_delay": "max_ms"}
 """Any other plain name is the `…_ms` name without that suffix."""
@@ -31,7 +28,7 @@ def refuse_number(value: object, what: str) -> None:
         )
 
 
-def duration_first(method: F) -> F:
+def duration_first[F: Callable[..., Any]](method: F) -> F:
     """Refuse a number as the first argument of a method, unless its keyword names the unit."""
     what = method.__qualname__.removesuffix(".__init__")
 
@@ -44,7 +41,7 @@ def duration_first(method: F) -> F:
     return cast("F", checked)
 
 
-def either(name: str, plain: timedelta | None, other: T, other_name: str = "") -> timedelta | T:
+def either[T](name: str, plain: timedelta | None, other: T, other_name: str = "") -> timedelta | T:
     """Return a duration that was given under its plain name or under its other one.
 
     None means that it was not given. Raises TypeError for both, or a plain one of another type.

@@ -1,7 +1,5 @@
 """What to write in place of the commonest names of Celery. Errors quote these hints."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Generates and hashes the secret text of API keys."""
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 

@@ -3,8 +3,6 @@
 Nodes put these warnings in their responses. The client runs the same checks before it sends.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo

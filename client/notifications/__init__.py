@@ -1,7 +1,5 @@
 """Ready-made tasks that deliver notifications by mail, or to a Slack-compatible webhook."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 Names, errors and output come from jobs, so each format escapes every field.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from html import escape

@@ -1,7 +1,5 @@
 """Delivers notifications through an SMTP server."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

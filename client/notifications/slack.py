@@ -3,8 +3,6 @@
 The webhook's URL is its secret, so no error quotes it, nor a response that could.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

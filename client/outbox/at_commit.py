@@ -9,8 +9,6 @@ with an idempotency key or a debounce, which may end up with an existing job. It
 to store until the commit.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing

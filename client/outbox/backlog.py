@@ -6,8 +6,6 @@ A row may pass an older one only if they share no *line*: neither the tenant, no
 cluster orders or merges jobs. The rows without a tenant are one line, so they keep their order.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Why a job that was enqueued in a transaction does not exist."""
 
-from __future__ import annotations
-
 from timeball.client.errors import NotFound, TimeballError
 from timeball.client.outbox.table import StoredRow
 

@@ -5,8 +5,6 @@ relay them: it may be async, and a later rollback of the session would make sent
 So each such commit copies its rows to a table in memory, which stands in for the database.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple

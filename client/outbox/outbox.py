@@ -1,7 +1,5 @@
 """`Outbox`: a database whose committed rows become jobs."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
@@ -121,7 +119,7 @@ class Outbox:
         def is_sent() -> bool:
             try:
                 wait_for_row([self.database], handle_id, 0)
-            except (NotCommitted, RowPending):
+            except NotCommitted, RowPending:
                 return False
             return True
 

@@ -8,8 +8,6 @@ the relay for a while. A relay's name ends with a hash of its node URLs, so this
 another cluster.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

@@ -4,8 +4,6 @@ A lease in the database lets one relay work at a time, only to save work. A rela
 while rows arrive.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import os

@@ -9,8 +9,6 @@ The SQL is common to PostgreSQL and SQLite. Each statement is a transaction of i
 insert, and names the states that it leaves, so that a late relay cannot move a row backwards.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -3,11 +3,9 @@
 The cluster checks it again. What depends on the cluster's settings or state is found only then.
 """
 
-from __future__ import annotations
-
 import os
 import re
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -19,8 +17,6 @@ from timeball.client.outbox.table import NewRow
 from timeball.client.store.objects import HOW_TO_SET, configured_store
 from timeball.client.store.references import fields_of, movable_bytes
 from timeball.client.transport.encoding import encode
-
-T = TypeVar("T")
 
 # The margin is for what the relay's request adds around the row.
 _MAX_WORKFLOW_BYTES = messages.MAX_BODY_BYTES - 1_024
@@ -72,7 +68,7 @@ def _new_key() -> str:
     return os.urandom(16).hex()
 
 
-def _decode(body: bytes, kind: type[T]) -> T:
+def _decode[T](body: bytes, kind: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(body, type=kind)
     except msgspec.ValidationError as error:

@@ -1,7 +1,5 @@
 """Follows a row from its transaction to its job."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextlib import closing

@@ -5,15 +5,13 @@ are those of a direct enqueue. The ids in its results name rows. A wait for such
 for the row's job, and then continues with the current client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import msgspec
 
@@ -45,8 +43,6 @@ from timeball.client.outbox.waiting import (
 from timeball.client.transport import guards
 from timeball.client.transport.flow import Send, Steps
 from timeball.client.transport.scopes import current_loop
-
-T = TypeVar("T")
 
 AfterCommit = Callable[[Callable[[], object]], Awaitable[None]]
 """Has a function called when the caller's transactions have committed."""
@@ -154,7 +150,7 @@ class Writer(Forwarder):
         client._forward({name: partial(read, name) for name in self.forwarded})
         client._forward({**client._forwarded, "load": partial(_load, client._is_blocking)})
 
-    async def drive(self, steps: Steps[T], /) -> T:
+    async def drive[T](self, steps: Steps[T], /) -> T:
         """Write the flow's request, which is never retried, and return its response."""
         with closing(steps):
             request = next(steps)

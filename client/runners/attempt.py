@@ -1,7 +1,5 @@
 """What a command or webhook gets of an attempt, how long it may take, and what its result is."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 from urllib.parse import quote
@@ -141,7 +139,7 @@ def result_of(output: bytes, dropped: int = 0) -> object:
             # Every cluster accepts a result of this size. MessagePack can be longer than JSON.
             if len(msgspec.msgpack.encode(value)) <= SMALL_VALUE_BYTES:
                 return value
-        except (msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError):
+        except msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError:
             return _text(output, 0)
     return _text(output, dropped)
 

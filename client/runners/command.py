@@ -12,8 +12,6 @@ The process group is also stopped on cancellation, lease loss and worker shutdow
 if the worker dies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -6,8 +6,6 @@
 any other        failure; the job's retry policy applies. Redirects are not followed.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import UTC
 from email.utils import parsedate_to_datetime
@@ -87,7 +85,7 @@ def retry_after(header: str, wall_ms: int, default_ms: int) -> int:
     try:
         until = parsedate_to_datetime(text)  # the asctime form names no zone, and is in GMT too
         until_ms = int(until.replace(tzinfo=until.tzinfo or UTC).timestamp() * 1_000)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return default_ms
     return min(max(0, until_ms - wall_ms), MAX_RETRY_AFTER_MS)
 

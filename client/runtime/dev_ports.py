@@ -1,7 +1,5 @@
 """What `timeball dev` leaves for the programs of its project: its ports, and its worker's mark."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from contextlib import suppress

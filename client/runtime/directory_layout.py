@@ -14,8 +14,6 @@ These locks only coordinate. The node's lock of `DATA` keeps a second node from 
 where they are not shared.
 """
 
-from __future__ import annotations
-
 import os
 import re
 

@@ -4,8 +4,6 @@ Nothing here imports Django unless there is a project. A project is named by
 `DJANGO_SETTINGS_MODULE`, or else by the `manage.py` in the current directory.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """Says how to install an extra. Timeball is on no package index, so its name alone will not do."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 

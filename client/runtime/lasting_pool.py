@@ -1,15 +1,11 @@
 """A thread pool for a worker, which may outlive its program's main thread."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 MAIN_THREAD_HAS_ENDED = threading.Event()
 """Set if a worker goes on after that. Python then closes every `ThreadPoolExecutor`."""
@@ -36,7 +32,7 @@ class LastingPool(ThreadPoolExecutor):
         # This counts the threads that may still be started, and the semaphore those that wait.
         self._free_late_threads = size
 
-    def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+    def submit[T](self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         """See `Executor.submit`."""
         if not MAIN_THREAD_HAS_ENDED.is_set():
             return super().submit(function, *args, **kwargs)

@@ -1,7 +1,5 @@
 """Finds this machine's time zone."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,18 +1,14 @@
 """The option that commands of the client and of the server share. `logs` must not import click."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import ParamSpec, get_args
+from typing import get_args
 
 import click
 
 from timeball.client.runtime.logs import LogFormat
 
-P = ParamSpec("P")
 
-
-def log_format_option(command: Callable[P, None]) -> Callable[P, None]:
+def log_format_option[**P](command: Callable[P, None]) -> Callable[P, None]:
     """Add --log-format to a command."""
     return click.option(
         "--log-format",

@@ -5,8 +5,6 @@ holds. So such a thread passes its calls to a second one. Other threads log as u
 application's log handler may need their event loop or their context.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

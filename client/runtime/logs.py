@@ -7,8 +7,6 @@ starts in the first column.
 A task's record names its job and attempt. Every record keeps the fields of its `extra`.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import logging

@@ -1,7 +1,5 @@
 """Warns of a call that works, but is probably not what its author meant."""
 
-from __future__ import annotations
-
 import atexit
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """Warns of a Python that is newer than those on which Timeball's tests have run."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import sys

@@ -4,20 +4,16 @@ Nothing can wake a thread that is blocked. So a blocking call that a task makes 
 slices, and asks its `Watch` between them whether the task should stop.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent import futures
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from timeball._system import interrupts
-
-T = TypeVar("T")
 
 EXECUTION: ContextVar[Any] = ContextVar("timeball_execution")
 """The same variable as `handlers.context.CURRENT`."""
@@ -108,7 +104,7 @@ def periodic_check() -> Callable[[], None] | None:
     return None
 
 
-def result_of(future: futures.Future[T], *, may_cancel: bool = False) -> T:
+def result_of[T](future: futures.Future[T], *, may_cancel: bool = False) -> T:
     """Wait for a future. With `may_cancel`, a wait for another job that is given up cancels it."""
     if (check := periodic_check()) is not None:
         try:

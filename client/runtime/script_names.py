@@ -8,8 +8,6 @@ A stored class has that name in the field "script". Beside it is the module as P
 which is all that earlier releases write and read.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path

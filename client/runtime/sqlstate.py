@@ -1,7 +1,5 @@
 """Reads PostgreSQL's error codes, whichever driver reports them."""
 
-from __future__ import annotations
-
 
 def sqlstate_of(error: BaseException) -> str:
     """Return the code of an error, which SQLAlchemy or Django may have wrapped; "" if none."""

@@ -5,12 +5,9 @@ A line is written at once if the stream is known to have room. If not, a thread 
 lines that follow it meanwhile, and then ends.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import select
-import sys
 import threading
 from collections import deque
 from contextlib import suppress
@@ -55,8 +52,7 @@ class StderrHandler(logging.StreamHandler[TextIO]):
         # A direct write would overtake the lines that wait, even if the stream has room now.
         if self._backlog is not None and self._backlog.add(text):
             return
-        # In Python 3.11, starting a thread while the interpreter is finalized never returns.
-        if not sys.is_finalizing() and not _has_room(self.stream, text):
+        if not _has_room(self.stream, text):
             backlog = _Backlog(self.stream, text)
             with suppress(RuntimeError):  # the interpreter is exiting, or has too many threads
                 backlog.thread.start()
@@ -108,13 +104,13 @@ def _has_room(stream: TextIO, text: str) -> bool:
     """Return False if a write may block. A pipe that is writable takes `PIPE_BUF` bytes."""
     try:
         descriptor = index(stream.fileno())
-    except (AttributeError, OSError, TypeError, ValueError):  # it is no file, such as `StringIO`
+    except AttributeError, OSError, TypeError, ValueError:  # it is no file, such as `StringIO`
         return True
     if os.isatty(descriptor):  # a terminal counts as writable while it has room for one byte
         return False
     try:
         _, writable, _ = select.select([], [descriptor], [], 0)
-    except (OSError, ValueError):  # Windows can tell this only of sockets
+    except OSError, ValueError:  # Windows can tell this only of sockets
         return False
     return bool(writable) and len(text.encode(errors="backslashreplace")) <= select.PIPE_BUF
 

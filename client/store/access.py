@@ -8,8 +8,6 @@ An upload shows no progress until it ends, so a slow one cannot be told from a s
 therefore never given up for another. Attempts block in threads, which the caller need not outlast.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import logging
@@ -19,7 +17,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from contextvars import copy_context
 from functools import cached_property, partial
-from typing import Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 from timeball.client.errors import Unavailable
 from timeball.client.runtime.running import WATCH
@@ -29,7 +27,6 @@ from timeball.client.transport.scopes import PerProcess
 
 log = logging.getLogger("timeball.client")
 
-T = TypeVar("T")
 Operation = Literal["list", "read", "write", "delete", "verify"]
 
 STALL_MS = 5_000
@@ -49,7 +46,7 @@ class StoreUnavailable(Unavailable):
     """The object store, and not the cluster, has failed."""
 
 
-class StoreAttempt(Generic[T]):
+class StoreAttempt[T]:
     """One request to the store."""
 
     def __init__(self, work: Callable[[StoreAttempt[T]], T]) -> None:
@@ -244,7 +241,7 @@ class StoreAccess:
         """Delete an object, if it exists."""
         await self._call("delete", lambda _: self._backend.delete(key))
 
-    async def compute(self, work: Callable[[], T]) -> T:
+    async def compute[T](self, work: Callable[[], T]) -> T:
         """Hash or decode a large value outside the event loop and its pool, which may be full."""
         if not self._runner.is_in_real_loop:
             return work()
@@ -259,7 +256,7 @@ class StoreAccess:
         each_ms = self._give_up.each_ms
         return by_ms if each_ms is None else self._runner.policy.now_ms() + each_ms
 
-    async def _call(
+    async def _call[T](
         self, operation: Operation, work: Callable[[StoreAttempt[Any]], T], size: int = 0
     ) -> T:
         runner = self._runner
@@ -341,7 +338,7 @@ class StoreAccess:
         )
 
 
-def _without_references(work: Callable[..., T]) -> Callable[..., list[T]]:
+def _without_references[T](work: Callable[..., T]) -> Callable[..., list[T]]:
     """Wrap `work` for one call in a thread. The caller pops the result from the returned list.
 
     A thread refers to its function and its result until it next runs after waking the caller. On a

@@ -4,8 +4,6 @@ Each method of `Backend` makes one attempt: it blocks, may be called in any thre
 OSError. `access` decides how long to wait, and what to repeat.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Callable, Iterator, Mapping
@@ -116,7 +114,7 @@ class Directory:
             try:
                 _share(self._root / each, root)  # an earlier release has used the umask
                 keys = sorted(f"{each}/{name}" for name in os.listdir(self._root / each))
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 os.scandir(self._root).close()  # without it the store is down, not empty
             except PermissionError:
                 # A sweep lists all folders, and goes on past one that it may not read.
@@ -282,7 +280,7 @@ class Bucket:
         except (self._errors.PermissionDeniedError, self._errors.UnauthenticatedError) as error:
             # `access` tells a refusal from an outage by this class.
             raise PermissionError(summary(error)) from None
-        except (OSError, KeyboardInterrupt, SystemExit, GeneratorExit):
+        except OSError, KeyboardInterrupt, SystemExit, GeneratorExit:
             raise
         except BaseException as error:  # noqa: BLE001 (a panic in obstore is no `Exception`)
             raise OSError(summary(error)) from None

@@ -4,9 +4,6 @@ Nodes never contact a store. So the client finds the references in what a node s
 the objects: for each store a `STORE` frame, and then `OBJECT` frames.
 """
 
-from __future__ import annotations
-
-import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -57,12 +54,12 @@ class References:
 
 
 def _rows_of(frame: bytes) -> bytes:
-    import zstandard  # most programs take no backup
+    from compression import zstd  # most programs take no backup
 
     try:
         rows = msgspec.msgpack.decode(frame, type=_ArchivePart).rows
-        return zstandard.decompress(rows) if rows else b""
-    except (msgspec.DecodeError, zstandard.ZstdError, MemoryError) as error:
+        return zstd.decompress(rows) if rows else b""
+    except (msgspec.DecodeError, zstd.ZstdError, MemoryError) as error:
         raise ValueError(f"its archive is damaged: {error}") from error
 
 
@@ -79,7 +76,6 @@ def local_store(wanted: BackupStore) -> Store | None:
     A bucket is never found by its name, which lacks the endpoint and the credentials.
     """
     path = Path(wanted.name.removeprefix("file://"))
-    # It may be another user's, at which `Path.is_file` raises before Python 3.14.
-    if wanted.ids and all(os.path.isfile(path / "id" / one) for one in wanted.ids):
+    if wanted.ids and all((path / "id" / one).is_file() for one in wanted.ids):
         return Store(str(path))
     return None

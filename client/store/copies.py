@@ -10,8 +10,6 @@ a deletion that was decided earlier cannot hit a later upload. Times are the clu
 seconds. A name without the zero before `UNTIL` does not have it, and is random there too.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import secrets

@@ -1,7 +1,5 @@
 """`Store`: the setting that names an object store, and the one that a process uses."""
 
-from __future__ import annotations
-
 import os
 import re
 from functools import lru_cache

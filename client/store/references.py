@@ -7,8 +7,6 @@ depends only on the arguments and the settings, so a repeated submit has an equa
 The fields that debouncing compares are copied into the reference.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sized

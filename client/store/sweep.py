@@ -30,8 +30,6 @@ job at the moment of every sweep during `keep`.
 If the store is too full for a note, a running worker keeps it in memory, and still frees the space.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import groupby
 from operator import attrgetter

@@ -4,8 +4,6 @@ It is a task of one item. A job that arrives alone runs like any other, as a lis
 with several jobs, see `handlers.batches`.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import inspect
@@ -25,7 +23,7 @@ from datetime import timedelta
 from functools import partial, reduce
 from itertools import islice
 from types import MappingProxyType
-from typing import Any, Protocol, TypeVar, Union, overload
+from typing import Any, Protocol, Union, overload
 
 import msgspec
 
@@ -63,16 +61,13 @@ from timeball.client.values.plain import copy_plain
 from timeball.client.values.value_types import item_type
 from timeball.client.workflows.steps import INPUTS
 
-T = TypeVar("T")
-R = TypeVar("R")
-
 _REORDERED = (
     "it has reordered its list, so nothing says which result is whose; sort a copy, and return the "
     "results in the order in which the items came"
 )
 
 
-class BatchTask(Task[[T], R]):
+class BatchTask[T, R](Task[[T], R]):
     """The task of `App.batch`. `enqueue` takes one item, and its job has that item's result."""
 
     def __init__(
@@ -328,19 +323,19 @@ class BatchDecorator(Protocol):
     """What `App.batch` returns."""
 
     @overload
-    def __call__(
+    def __call__[T, R](
         self, function: Callable[[list[T]], Coroutine[Any, Any, Sequence[R | BaseException]]], /
     ) -> BatchTask[T, R]: ...
     @overload
-    def __call__(
+    def __call__[T, R](
         self, function: Callable[[list[T]], Sequence[R | BaseException]], /
     ) -> BatchTask[T, R]: ...
     @overload
-    def __call__(
+    def __call__[T](
         self, function: Callable[[list[T]], Coroutine[Any, Any, None] | None], /
     ) -> BatchTask[T, None]: ...
     @overload
-    def __call__(
+    def __call__[T](
         self, function: Callable[[list[T]], Coroutine[Any, Any, _Rows] | _Rows], /
     ) -> BatchTask[T, Any]: ...
 

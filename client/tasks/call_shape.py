@@ -4,8 +4,6 @@
 masks, searches, limits, schemas and calls by name treat `*args` like any other parameter.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Mapping, Sequence

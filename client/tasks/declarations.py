@@ -1,7 +1,5 @@
 """Describes tasks to the cluster, so that any program can create their jobs (decision 0033)."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterable, Iterator
 from typing import Any

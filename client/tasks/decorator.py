@@ -1,11 +1,9 @@
 """The `@task` decorator, for a task without an app."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
+from typing import Any, Unpack, cast, overload
 
 from timeball.client.definitions.times import Duration
 from timeball.client.handlers.executors import RunIn
@@ -16,16 +14,13 @@ from timeball.client.tasks.definition import Options, Task
 from timeball.client.tasks.options import OtherTaskOptions, TaskOptions
 from timeball.client.values.unchecked import CheckArguments
 
-P = ParamSpec("P")
-R = TypeVar("R")
+
+@overload
+def task[**P, R](function: Callable[P, R], /) -> Task[P, R]: ...
 
 
 @overload
-def task(function: Callable[P, R], /) -> Task[P, R]: ...
-
-
-@overload
-def task(
+def task[**P, R](
     *,
     queue: str = ...,
     retry: Retry | None = ...,

@@ -1,7 +1,5 @@
 """`Ending`, which a task gets that reacts to the end of another's job (decision 0052)."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta

@@ -14,8 +14,6 @@ type of the awaited result, and not of the coroutine. The leading parameters are
 because every keyword belongs to the user's function.
 """
 
-from __future__ import annotations
-
 from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Generic, NamedTuple, ParamSpec, Self, TypeVar, overload
@@ -33,16 +31,16 @@ from timeball.client.tasks.prepared import PreparedCall
 from timeball.client.tasks.results import JobsOf, SyncTaskJob, TaskJob
 from timeball.client.transport.outage import drop_frames
 
-P = ParamSpec("P")
-R = TypeVar("R", covariant=True)
-T = TypeVar("T")
-
 CallArguments = Mapping[str, Any] | tuple[Any, ...]
 """The arguments of one call: a dict of keyword arguments, or a tuple of positional ones."""
 Calls = Iterable[CallArguments | PreparedCall]
 
+P = ParamSpec("P")
+# Declared, because a type checker would infer an invariant one from the lists of jobs.
+R = TypeVar("R", covariant=True)
 
-class EnqueueMethods(Generic[P, R]):
+
+class EnqueueMethods(Generic[P, R]):  # noqa: UP046
     """A base of `Task`. Each method passes the current client to a method that takes one."""
 
     app: Any
@@ -66,7 +64,7 @@ class EnqueueMethods(Generic[P, R]):
         return bound
 
     @overload
-    def enqueue(
+    def enqueue[T](
         self: EnqueueMethods[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> SyncTaskJob[T]: ...
     @overload
@@ -92,7 +90,7 @@ class EnqueueMethods(Generic[P, R]):
             raise
 
     @overload
-    async def aenqueue(
+    async def aenqueue[T](
         self: EnqueueMethods[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> TaskJob[T]: ...
     @overload
@@ -123,7 +121,7 @@ class EnqueueMethods(Generic[P, R]):
         return PreparedCall(task, task._new_job(args, kwargs, options))
 
     @overload
-    def enqueue_many(
+    def enqueue_many[T](
         self: EnqueueMethods[P, Coroutine[Any, Any, T]],
         calls: Calls,
         /,
@@ -140,7 +138,7 @@ class EnqueueMethods(Generic[P, R]):
         return _submit_many(task, self._sync_client(), calls, when_full)
 
     @overload
-    async def aenqueue_many(
+    async def aenqueue_many[T](
         self: EnqueueMethods[P, Coroutine[Any, Any, T]],
         calls: Calls,
         /,
@@ -157,7 +155,7 @@ class EnqueueMethods(Generic[P, R]):
         return await _submit_many(task, await self._client(), calls, when_full)
 
     @overload
-    def send_or_start(
+    def send_or_start[T](
         self: EnqueueMethods[P, Coroutine[Any, Any, T]],
         key: str,
         topic: str,
@@ -212,7 +210,7 @@ class EnqueueMethods(Generic[P, R]):
         return _send_or_start(task, self._sync_client(), key=key, args=args, message=message)
 
     @overload
-    async def asend_or_start(
+    async def asend_or_start[T](
         self: EnqueueMethods[P, Coroutine[Any, Any, T]],
         key: str,
         topic: str,
@@ -253,7 +251,9 @@ class EnqueueMethods(Generic[P, R]):
         return await _send_or_start(task, client, key=key, args=args, message=message)
 
     @overload
-    def job(self: EnqueueMethods[P, Coroutine[Any, Any, T]], job_id: str, /) -> SyncTaskJob[T]: ...
+    def job[T](
+        self: EnqueueMethods[P, Coroutine[Any, Any, T]], job_id: str, /
+    ) -> SyncTaskJob[T]: ...
     @overload
     def job(self, job_id: str, /) -> SyncTaskJob[R]: ...
     def job(self, job_id: str, /) -> Any:
@@ -272,7 +272,7 @@ class EnqueueMethods(Generic[P, R]):
         return run_sync(find_job(self, job_id, blocking=True))
 
     @overload
-    async def ajob(
+    async def ajob[T](
         self: EnqueueMethods[P, Coroutine[Any, Any, T]], job_id: str, /
     ) -> TaskJob[T]: ...
     @overload
@@ -282,7 +282,7 @@ class EnqueueMethods(Generic[P, R]):
         return await find_job(self, job_id, blocking=False)
 
     @overload
-    def get_result(
+    def get_result[T](
         self: EnqueueMethods[P, Coroutine[Any, Any, T]],
         execution_id: str,
         /,
@@ -298,7 +298,7 @@ class EnqueueMethods(Generic[P, R]):
         return self.result(client, execution_id, wait_ms=wait_ms)
 
     @overload
-    async def aget_result(
+    async def aget_result[T](
         self: EnqueueMethods[P, Coroutine[Any, Any, T]],
         execution_id: str,
         /,

@@ -1,7 +1,5 @@
 """The payload of a task's job."""
 
-from __future__ import annotations
-
 import msgspec
 
 from timeball.client.definitions.headers import TaskCall

@@ -5,8 +5,6 @@ that the job was enqueued by other code, whose workers may be on their way or st
 of the wrong type fails the attempt.
 """
 
-from __future__ import annotations
-
 import inspect
 from datetime import timedelta
 from typing import Any

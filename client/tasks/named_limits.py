@@ -1,7 +1,5 @@
 """The named limits of apps and tasks: `App.limit`, and the keys and costs of a task's call."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any

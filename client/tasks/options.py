@@ -1,7 +1,5 @@
 """Checks a task's job options where they are written, and against the task's function."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Mapping, Sequence

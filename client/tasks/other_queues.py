@@ -1,7 +1,5 @@
 """Serves tasks in queues other than their own, for the jobs that `with_options` sends there."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

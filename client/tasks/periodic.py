@@ -1,7 +1,5 @@
 """Turns the schedules that tasks declare into the declaration that is sent to the cluster."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """`PreparedCall`: a call with its own options, for `enqueue_many`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

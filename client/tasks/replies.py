@@ -1,9 +1,7 @@
 """The asker's side of a request: its typed reply, or the error that says why there is none."""
 
-from __future__ import annotations
-
 from datetime import timedelta
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 import msgspec
 
@@ -15,8 +13,6 @@ from timeball.client.outbox.destination import wait_limit
 from timeball.client.runtime.running import calling_execution
 from timeball.client.values.value_types import ValueType, decode_message
 from timeball.client.values.value_types import value_type as type_of
-
-T = TypeVar("T")
 
 _KEEPS_SLOT = (
     "the task waits in job.ask, which keeps its slot, and the asked job may need that slot. Write "
@@ -135,7 +131,7 @@ class SyncAsking:
     __slots__ = ()
 
     @overload
-    def ask(
+    def ask[T](
         self,
         topic: str,
         value: Any,
@@ -193,7 +189,7 @@ class Asking:
     __slots__ = ()
 
     @overload
-    async def ask(
+    async def ask[T](
         self,
         topic: str,
         value: Any,

@@ -12,8 +12,6 @@ beside the result as `ResultTypes`, from which a reader restores the value or ra
     simple   a type such as `int` or `str` that fits the annotation and needs no conversion
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import itertools
@@ -250,5 +248,5 @@ def _with_utc_offsets(
     try:
         builtins = with_native_types(kind.adapt(result), str_keys=other_keys)
         return msgspec.structs.replace(types, utc_offsets=utc_offsets.offsets_in(builtins))
-    except (TypeError, ValueError):  # only MessagePack can encode it, so its times arrive in UTC
+    except TypeError, ValueError:  # only MessagePack can encode it, so its times arrive in UTC
         return types

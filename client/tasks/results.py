@@ -15,22 +15,10 @@ Two cases complicate a handle:
   which may repeat even the outcome of a job that is gone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from datetime import datetime, timedelta
 from functools import partial
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    Generic,
-    Literal,
-    Self,
-    SupportsIndex,
-    TypeVar,
-    cast,
-    overload,
-)
+from typing import TYPE_CHECKING, Any, Literal, Self, SupportsIndex, cast, overload
 
 from msgspec.structs import asdict, astuple, force_setattr
 
@@ -76,9 +64,6 @@ _RELAY_WAIT_MS = 100
 _POLLS_OF_A_WAIT = 3
 """A task that finds a job scheduled this often is waiting for it."""
 
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
-J = TypeVar("J", bound=JobCreated)
 
 JobState = Literal[
     "scheduled", "running", "retry", "suspended", "paused", "parked",
@@ -338,7 +323,7 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
         was_open = await self._state(consistency="strong") not in ENDED
         try:
             cancelled = await self._call("cancel", force=force)
-        except (NotFound, RowRefused):  # a job in the archive can only be read
+        except NotFound, RowRefused:  # a job in the archive can only be read
             if await self._state() not in ENDED:
                 raise
             return False
@@ -382,7 +367,7 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
         return sent
 
 
-class SyncTaskJob(_BoundJob, SyncAsking, Generic[T_co], frozen=True):
+class SyncTaskJob[T](_BoundJob, SyncAsking, frozen=True):
     """The handle of a job, as `enqueue` and `Task.job` return it. Its methods block."""
 
     def state(self) -> JobState:
@@ -393,7 +378,7 @@ class SyncTaskJob(_BoundJob, SyncAsking, Generic[T_co], frozen=True):
         """Return what the latest attempt last passed to `progress`; None if nothing."""
         return run_sync(self._progress())
 
-    def result(self, *, wait: timedelta | None = None, wait_ms: Duration | None = None) -> T_co:
+    def result(self, *, wait: timedelta | None = None, wait_ms: Duration | None = None) -> T:
         """Wait for the task to finish, through all retries, and return its result.
 
         Args:
@@ -404,21 +389,21 @@ class SyncTaskJob(_BoundJob, SyncAsking, Generic[T_co], frozen=True):
             TimeoutError: It did not finish within `wait`. It keeps running.
         """
         with facts.by_handle():
-            value: T_co = self._read(wait_limit(wait_ms, wait))
+            value: T = self._read(wait_limit(wait_ms, wait))
         return value
 
     @overload
-    def stream(
+    def stream[V](
         self,
         name: str,
-        item_type: type[T],
+        item_type: type[V],
         /,
         *,
         after: str | None = None,
         follow: bool = True,
         wait: timedelta | None = None,
         wait_ms: Duration | None = None,
-    ) -> SyncStreamReader[T]: ...
+    ) -> SyncStreamReader[V]: ...
     @overload
     def stream(
         self,
@@ -551,7 +536,7 @@ class SyncTaskJob(_BoundJob, SyncAsking, Generic[T_co], frozen=True):
         )
 
 
-class TaskJob(_BoundJob, Asking, Generic[T_co], frozen=True):
+class TaskJob[T](_BoundJob, Asking, frozen=True):
     """The handle of a job in async code, as `aenqueue` and `Task.ajob` return it."""
 
     async def state(self) -> JobState:
@@ -562,28 +547,26 @@ class TaskJob(_BoundJob, Asking, Generic[T_co], frozen=True):
         """Like `SyncTaskJob.progress`."""
         return await self._progress()
 
-    async def result(
-        self, *, wait: timedelta | None = None, wait_ms: Duration | None = None
-    ) -> T_co:
+    async def result(self, *, wait: timedelta | None = None, wait_ms: Duration | None = None) -> T:
         """Like `SyncTaskJob.result`."""
         with facts.by_handle():
             # A handle waits without limit by default, but a client has no value for that. So
             # `wait_limit` takes whichever argument is given, and turns None into 100 years.
-            value: T_co = await self._read(wait_limit(wait_ms, wait))
+            value: T = await self._read(wait_limit(wait_ms, wait))
         return value
 
     @overload
-    def stream(
+    def stream[V](
         self,
         name: str,
-        item_type: type[T],
+        item_type: type[V],
         /,
         *,
         after: str | None = None,
         follow: bool = True,
         wait: timedelta | None = None,
         wait_ms: Duration | None = None,
-    ) -> StreamReader[T]: ...
+    ) -> StreamReader[V]: ...
     @overload
     def stream(
         self,
@@ -687,7 +670,7 @@ def bind(client: Client | SyncClient, read: Callable[..., Any], created: Any) ->
 # its type checker with a list of handles.
 if TYPE_CHECKING:
 
-    class JobsOf(list[JobCreated], Generic[J]):
+    class JobsOf[J: JobCreated](list[JobCreated]):
         """A list of `J` that type checkers also accept as a `list[JobCreated]`."""
 
         def __iter__(self) -> Iterator[J]: ...

@@ -1,7 +1,5 @@
 """The handle of a schedule that was put for a task: what it is, and how to pause or run it."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from functools import cached_property
 from typing import Any

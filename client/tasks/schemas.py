@@ -1,7 +1,5 @@
 """The JSON Schema of a task's arguments, with those defaults that may be published."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator
 from contextlib import suppress

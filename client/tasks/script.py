@@ -4,8 +4,6 @@ Python runs `tasks.py` as `__main__`, so `from tasks import app` would run it ag
 `App` would get the importer's tasks, and no worker.
 """
 
-from __future__ import annotations
-
 import dis
 import os
 import sys

@@ -7,8 +7,6 @@ The jobs of a missed task would wait for a worker without any error. That happen
   runs the file twice, and the module's tasks join the *second copy* of the app.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ same annotation, decoding by that is enough. Otherwise the header `OUTPUTS` name
 return type, so that the worker can restore the value and check it like any other argument.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Mapping, Sequence

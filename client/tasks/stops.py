@@ -1,7 +1,5 @@
 """Passes `App.stop` to the workers of this process. It takes no lock, for signal handlers."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import Callable, Iterator

@@ -1,11 +1,9 @@
 """The readers that `job.stream` returns: a stream's items as a given type, from a position."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from contextlib import aclosing
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from timeball.client.api.blocking_waits import check_wait
 from timeball.client.api.sync_client import run_sync
@@ -15,8 +13,6 @@ from timeball.client.outbox.destination import RowPending
 from timeball.client.runtime.running import watch_for_call, watching
 from timeball.client.values.value_types import ValueType, decode_message
 
-T = TypeVar("T")
-
 Locate = Callable[[], Coroutine[Any, Any, tuple[Any, str]]]
 """Returns the client that can read a job's streams, and the id of its execution.
 
@@ -24,7 +20,7 @@ Raises `RowPending` after a short wait if the job is still a row in an outbox.
 """
 
 
-class _Reader(Generic[T]):
+class _Reader[T]:
     def __init__(
         self,
         locate: Locate,
@@ -82,14 +78,14 @@ class _Reader(Generic[T]):
         return item
 
 
-class SyncStreamReader(_Reader[T]):
+class SyncStreamReader[T](_Reader[T]):
     """Yields the items of a stream, and a `Discard` when some of them no longer count.
 
     Attributes:
         position: The place after what it has yielded. Pass it as `after` to go on from there.
     """
 
-    def __iter__(self) -> Generator[T | Discard, None, None]:
+    def __iter__(self) -> Generator[T | Discard]:
         # The watch must not span a `yield`, or it would apply to the caller's own calls.
         with watching(watch_for_call(is_wait=True)):
             entries = run_sync(self._entries(blocking=True))
@@ -99,10 +95,10 @@ class SyncStreamReader(_Reader[T]):
             entries.close()
 
 
-class StreamReader(_Reader[T]):
+class StreamReader[T](_Reader[T]):
     """Like `SyncStreamReader`, for ``async for``."""
 
-    async def __aiter__(self) -> AsyncGenerator[T | Discard, None]:
+    async def __aiter__(self) -> AsyncGenerator[T | Discard]:
         async with aclosing(await self._entries()) as entries:
             async for entry in entries:
                 if not self._is_start(entry):

@@ -1,7 +1,5 @@
 """Takes a job's tenant from the argument that its task or its app names."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple

@@ -1,11 +1,9 @@
 """Gives a task's schedule that names no time zone that of its app, or else Django's."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from datetime import datetime, tzinfo
-from typing import Any, TypeVar
+from typing import Any
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 
 from msgspec.structs import replace
@@ -18,8 +16,6 @@ from timeball.client.messages.schedules import UNSTATED_ZONE
 from timeball.client.runtime import django_project
 from timeball.client.runtime.local_zone import is_local_time_utc, local_time_zone
 
-S = TypeVar("S")
-
 _reported_zones: set[str] = set()
 """The zones of the machine of which this process has warned."""
 
@@ -31,7 +27,7 @@ def checked_zone(zone: str | tzinfo | None, app: str) -> str | None:
     try:
         name = normalized(CronRule("* * * * *", zone)).time_zone
         ZoneInfo(name)
-    except (InvalidRequest, OSError, TypeError, ValueError, ZoneInfoNotFoundError):
+    except InvalidRequest, OSError, TypeError, ValueError, ZoneInfoNotFoundError:
         known = available_timezones()
         if isinstance(zone, str) and not known:  # this host has no zone data, but the nodes do
             return zone
@@ -44,7 +40,7 @@ def checked_zone(zone: str | tzinfo | None, app: str) -> str | None:
     return name
 
 
-def in_zone_of(app: Any, schedule: S) -> S:
+def in_zone_of[S](app: Any, schedule: S) -> S:
     """Return a schedule as an app's task has it. Any other value is returned as it is."""
     return with_zone(schedule, _default_zone(app))
 

@@ -6,8 +6,6 @@ in different processes. In a test, `TestClient` and the test cluster each have t
 Virtual time stands still while a job has a connection, or the driver's timeouts would expire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import sys

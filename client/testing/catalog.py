@@ -1,12 +1,10 @@
 """Finds the function of a job, so that a test need not list its tasks."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from types import ModuleType
-from typing import Any, TypeAlias
+from typing import Any
 
 from timeball.client.messages import QueueDeclarations, Reaction
 from timeball.client.runtime import django_project
@@ -15,7 +13,7 @@ from timeball.client.tasks.endings import defined_task
 from timeball.client.tasks.queues import queue_declarations
 from timeball.client.tasks.served import tasks_in
 
-Tasks: TypeAlias = "App | Iterable[Task[..., Any] | App | Any]"
+type Tasks = App | Iterable[Task[..., Any] | App | Any]
 """An app, or a list of tasks, apps and Django tasks."""
 
 

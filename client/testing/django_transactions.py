@@ -5,8 +5,6 @@ Django's `LiveServerTestCase` does. Plain tasks then run one at a time, because 
 only one stack of savepoints.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack

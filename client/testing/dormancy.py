@@ -9,8 +9,6 @@ end within `MAX_WAIT_MS`. So they are held only while the test evidently waits f
 advances the time, it waits for the result of a job that is not due, or an execution is suspended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator

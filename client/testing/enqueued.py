@@ -1,7 +1,5 @@
 """`Enqueued`: a job as a test sees it, and how it is compared with an expected call."""
 
-from __future__ import annotations
-
 import inspect
 import reprlib
 from collections.abc import Mapping, Sequence

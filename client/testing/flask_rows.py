@@ -4,8 +4,6 @@ A job has its own application context, and so its own session of Flask-SQLAlchem
 session would go on returning the objects that it loaded before the job ran.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any

@@ -6,8 +6,6 @@ A test may move the frozen time and then advance the cluster by as much, to keep
 That time passes once. Any other advance is added to the move.
 """
 
-from __future__ import annotations
-
 import datetime
 import sys
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """`ImmediateCluster` and `RecordingCluster`: test clusters that run tasks in the test's thread."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterable, Sequence

@@ -11,8 +11,6 @@ in a thread that runs an event loop. In a Django project the calls therefore go 
 which keeps all synchronous code in the test's thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable, Coroutine, Sequence

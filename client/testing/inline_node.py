@@ -4,13 +4,11 @@ Each method is one step in the node's own event loop, under a lock. A write and 
 follows it are one step, so a job goes to the thread that enqueued it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Coroutine
 from datetime import timedelta
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -44,8 +42,6 @@ from timeball.client.testing.loops import SteppedLoop
 from timeball.client.transport.flow import NoReply, Reply, Send
 from timeball.client.worker.transfers import loaded
 from timeball.cluster.dev.embedded import AT_INSTANT, Execution, ExecutionState
-
-T = TypeVar("T")
 
 WORKER = "inline"
 # An inline worker sends no heartbeats, so a lease must outlast the waits of its task.
@@ -120,7 +116,7 @@ class InlineNode:
         finally:
             self._loop.close()
 
-    def step(self, work: Coroutine[Any, Any, T]) -> T:
+    def step[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the node's event loop, from any thread."""
         with self._lock:
             return self._loop.run(work)

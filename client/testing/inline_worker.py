@@ -4,8 +4,6 @@ The coroutines here serve both kinds of caller. With `blocking` they never suspe
 `SyncClient`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time
@@ -13,7 +11,7 @@ from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -69,8 +67,6 @@ from timeball.client.transport.guards import RealClusterForbidden
 from timeball.client.transport.http import drive
 from timeball.client.transport.scopes import current_loop
 from timeball.client.worker.reporter import FollowUpsRefused
-
-T = TypeVar("T")
 
 MAX_RUNS = 10_000
 """The most attempts in one call, beyond those of the jobs that were waiting when it began."""
@@ -390,7 +386,7 @@ class InlineTransport:
         self._blocking = blocking
         self._pid = os.getpid()
 
-    async def drive(self, steps: Steps[T]) -> T:
+    async def drive[T](self, steps: Steps[T]) -> T:
         """Run a flow; return its value, or raise its exception or that of a task."""
         node = self._node
         if os.getpid() != self._pid:
@@ -420,5 +416,5 @@ class InlineTransport:
     async def close(self) -> None:
         """Do nothing: the cluster's clients share this transport."""
 
-    async def _step(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _step[T](self, work: Coroutine[Any, Any, T]) -> T:
         return self._node.step(work)

@@ -1,7 +1,5 @@
 """Runs the start-up and shutdown hooks of a test cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextvars import ContextVar, copy_context

@@ -1,7 +1,5 @@
 """Lets any thread or event loop make calls in the event loop of a test's cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Iterator
@@ -9,7 +7,7 @@ from concurrent import futures
 from contextlib import contextmanager
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from timeball.client.hooks.registry import in_new_thread, run_in_new_loop
 from timeball.client.testing.virtual_time import (
@@ -21,8 +19,6 @@ from timeball.client.testing.virtual_time import (
 )
 from timeball.client.transport.scopes import current_loop
 
-T = TypeVar("T")
-
 _POLL_S = 0.005
 _MIN_TIMEOUT_S = 5.0
 _BLOCKS_TASK_LOOP: ContextVar[bool] = ContextVar("timeball_blocks_task_loop", default=False)
@@ -33,7 +29,7 @@ _WOULD_BLOCK = (
 )
 
 
-async def in_other_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
+async def in_other_loop[T](loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
     """Await `work` in `loop`, which may be the running one."""
     if current_loop() is loop:
         return await work
@@ -50,7 +46,7 @@ def responds(loop: asyncio.AbstractEventLoop, timeout_s: float) -> bool:
     return responded.wait(max(timeout_s, _MIN_TIMEOUT_S))
 
 
-def wait_for_other_loop(
+def wait_for_other_loop[T](
     loop: asyncio.AbstractEventLoop, timeout_s: float, work: Coroutine[Any, Any, T]
 ) -> T:
     """Block until `work` has run in `loop`. Raises RuntimeError if that would be a deadlock."""
@@ -73,7 +69,7 @@ class SteppedLoop:
     def loop(self) -> asyncio.AbstractEventLoop:
         return self._runner.get_loop()
 
-    def run(self, work: Coroutine[Any, Any, T], *, may_drive: bool = True) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T], *, may_drive: bool = True) -> T:
         """Run a coroutine. Without `may_drive`, wait until another thread runs the loop."""
         if (running := current_loop()) is not None:
             if running is self.loop:
@@ -101,7 +97,7 @@ class SteppedLoop:
         """Return the context variables for a call. By default, all calls share theirs."""
         return None
 
-    def _drive(self, work: Coroutine[Any, Any, T]) -> T:
+    def _drive[T](self, work: Coroutine[Any, Any, T]) -> T:
         try:
             result = self._runner.run(work, context=self._context())
             # The next call may drive the loop from another thread, where no open query can resume.
@@ -127,7 +123,7 @@ class TaskLoop(SteppedLoop):
         if isinstance(loop := self.loop, asyncio.BaseEventLoop):
             vars(loop)["time"] = real_s  # under freezegun, a sleep would never end
 
-    def call(self, work: Coroutine[Any, Any, T]) -> T:
+    def call[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine. It gets a new loop only if a task blocks this one to wait for it."""
         with self.blocking_call():
             if _BLOCKS_TASK_LOOP.get() or not self._responds():
@@ -158,5 +154,5 @@ class TaskLoop(SteppedLoop):
         return copy_context()
 
 
-async def _result_of(future: futures.Future[T]) -> T:
+async def _result_of[T](future: futures.Future[T]) -> T:
     return await asyncio.wrap_future(future)

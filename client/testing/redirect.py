@@ -1,7 +1,5 @@
 """Sends the calls of ordinary clients to the test's cluster, or refuses them."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence

@@ -5,8 +5,6 @@ With `check_replays=True` the check is *exact*: it also compares what the rule o
 The check wraps the handler, so it runs where the handler does: in a task, a thread or a process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import reprlib

@@ -4,8 +4,6 @@ It has its own event loop, which runs in the test's thread and only during calls
 workers pause. A plain task that has started continues in its thread until it needs the loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -14,7 +12,7 @@ from functools import partial
 from random import Random
 from threading import get_ident
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient
@@ -30,8 +28,6 @@ from timeball.client.transport.scopes import current_loop, pausing
 from timeball.client.worker import Worker
 from timeball.client.worker.hosting.hooks import Hook
 from timeball.cluster.dev.embedded import URL
-
-T = TypeVar("T")
 
 
 class SyncVirtualCluster:
@@ -222,13 +218,13 @@ class SyncVirtualCluster:
             return False
         return bool(calling_execution()) or responds(self._loop.loop, self._cluster._max_freeze_s)
 
-    async def _await(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _await[T](self, work: Coroutine[Any, Any, T]) -> T:
         if current_loop() is self._loop.loop:
             return await work
         # `_run` blocks, which would stop the caller's own event loop.
         return await asyncio.to_thread(self._run, work)
 
-    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+    def _run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run in the cluster's loop, from any thread."""
         # A handler waits for the test's next call, so that nothing runs between two calls.
         is_test = CURRENT.get(None) is None

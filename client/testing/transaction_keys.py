@@ -3,8 +3,6 @@
 Execution ids are the same in every test, so a call would find the row of an earlier test.
 """
 
-from __future__ import annotations
-
 import secrets
 from functools import partial
 

@@ -4,11 +4,9 @@ It behaves like a network in two ways. A request that is cancelled or times out 
 the node, as if its connection had closed. And the network can be cut.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from timeball.client.api.executions import MAX_WAIT_S
 from timeball.client.testing.dormancy import Dormancy
@@ -18,15 +16,13 @@ from timeball.client.transport.http import drive
 from timeball.client.transport.http1 import ClientClosed
 from timeball.cluster.dev.embedded import Request, Response, Stream, StreamBroken
 
-T = TypeVar("T")
-
 _LONGEST_WAIT_S = 30 * 86_400
 
 Run = Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]
 """Awaits a coroutine that must run in the cluster's event loop."""
 
 
-def _in_place(work: Coroutine[Any, Any, T]) -> Awaitable[T]:
+def _in_place[T](work: Coroutine[Any, Any, T]) -> Awaitable[T]:
     return work
 
 
@@ -87,7 +83,7 @@ class VirtualNetwork:
         return _reply(response) if stream is None else DirectStream(self, stream, run)
 
     async def next_part(
-        self, parts: AsyncGenerator[bytes, None], limit_ms: int | None = None
+        self, parts: AsyncGenerator[bytes], limit_ms: int | None = None
     ) -> bytes | NoReply:
         """Wait for the next part of a stream: empty at its end."""
         if self._cut:
@@ -121,7 +117,7 @@ class VirtualNetwork:
                 return NoReply(FailureKind.BROKEN, "the network is disconnected")
             return NoReply(FailureKind.TIMED_OUT, f"{send.timeout_ms} ms passed")
 
-    async def _until_cut(self, work: Awaitable[T], timeout_s: float | None) -> T:
+    async def _until_cut[T](self, work: Awaitable[T], timeout_s: float | None) -> T:
         """Await `work`. Raises TimeoutError also when the network is cut."""
         async with asyncio.timeout(timeout_s) as limit:
             self._in_flight.add(limit)
@@ -177,7 +173,7 @@ class DirectTransport:
         self._closed = False
         self.max_wait_s = way.max_wait_s
 
-    async def drive(self, steps: Steps[T]) -> T:
+    async def drive[T](self, steps: Steps[T]) -> T:
         """Run a flow; return its value or raise its exception."""
         if self._closed:
             raise ClientClosed("the client is closed")
@@ -199,7 +195,7 @@ def blocking_transport(
 ) -> DirectTransport:
     """Return the transport of a `SyncClient`: `run` blocks, so it never suspends the caller."""
 
-    async def block(work: Coroutine[Any, Any, T]) -> Any:
+    async def block[T](work: Coroutine[Any, Any, T]) -> Any:
         return run(work)
 
     return DirectTransport(way, block)

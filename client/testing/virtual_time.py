@@ -16,8 +16,6 @@ the tolerance within which a timer is due. The default of one nanosecond is belo
 float after 194 days, so a timer would then never become due.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading
@@ -27,12 +25,10 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from timeball.client.durable.replay.idleness import wake
 from timeball.client.runtime.running import EXECUTION, SOFT_TIMEOUT, WATCH
-
-T = TypeVar("T")
 
 MAX_WAIT_MS = 24 * 3_600_000
 """The most virtual time that may pass while a test waits without advancing time itself."""
@@ -66,7 +62,7 @@ class _OutsideWork:
         is_interrupted = self.execution is not None and self.execution.must_stop
         return not is_interrupted and not all(call.done() for call in self.calls)
 
-    def run(self, function: Callable[..., T], *args: Any) -> T:
+    def run[T](self, function: Callable[..., T], *args: Any) -> T:
         self.thread = threading.get_ident()
         try:
             return function(*args)
@@ -74,7 +70,9 @@ class _OutsideWork:
             self.thread = None
 
 
-def start_from_thread(call: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> Future[T]:
+def start_from_thread[T](
+    call: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop
+) -> Future[T]:
     """Like `asyncio.run_coroutine_threadsafe`. Virtual time may pass until the call has ended."""
     future = asyncio.run_coroutine_threadsafe(call, loop)
     if (virtual := _OF_LOOP.get(loop)) is not None:

@@ -1,7 +1,5 @@
 """Tunes glibc and the garbage collector for workers and nodes, which share no other package."""
 
-from __future__ import annotations
-
 import gc
 import os
 from collections.abc import Iterator

@@ -12,8 +12,6 @@ Old addresses outlast every lookup that fails, even if it calls the name unknown
 of every name during an outage, if a source such as `myhostname` follows `dns` in nsswitch.conf.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import ipaddress

@@ -1,7 +1,5 @@
 """The connections of one client in one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -34,7 +32,7 @@ class AsyncPool:
         self._pid = os.getpid()
         self._open: set[Connection] = set()
         self._idle: defaultdict[str, deque[Connection]] = defaultdict(deque)
-        self._lifetime: AsyncGenerator[None, None] | None = None
+        self._lifetime: AsyncGenerator[None] | None = None
 
     def now_s(self) -> float:
         """Read the clock of all time limits."""
@@ -140,7 +138,7 @@ class AsyncPool:
                 self.loop.call_soon_threadsafe(_abort_all, self._open)
 
 
-async def _close_with_loop(connections: set[Connection], pid: int) -> AsyncGenerator[None, None]:
+async def _close_with_loop(connections: set[Connection], pid: int) -> AsyncGenerator[None]:
     """Close the connections when their loop shuts down or their client is garbage collected.
 
     asyncio has no shutdown callback, but `asyncio.run` closes all suspended async generators.

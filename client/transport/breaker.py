@@ -8,8 +8,6 @@ A probe of nodes that refuse connections or have no quorum takes milliseconds, s
 makes one. A probe of nodes that hang takes a tenth of the wait, and is followed by a pause.
 """
 
-from __future__ import annotations
-
 import logging
 
 from timeball.client import errors

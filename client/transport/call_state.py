@@ -1,7 +1,5 @@
 """What the calls of a client share: its long polls, and the highest log index that it has seen."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

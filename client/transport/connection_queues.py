@@ -1,7 +1,5 @@
 """Lets a few callers proceed at a time, in order of arrival. It works for tasks and for threads."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import OrderedDict

@@ -1,9 +1,7 @@
 """Encodes the path and the body of a request, and splits many items into batches that fit one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 from urllib.parse import urlencode
 
 import msgspec
@@ -12,8 +10,6 @@ from timeball.client import errors
 from timeball.client.definitions.times import all_normalized, encode_time, normalized
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, clip
 from timeball.client.messages.validation import explain_encoding
-
-T = TypeVar("T")
 
 _ENVELOPE_BYTES = 4 * 1024
 """Space in a batch's body that is reserved for the fields around its items."""
@@ -96,7 +92,7 @@ def in_batches(items: Iterable[object]) -> Iterator[list[msgspec.Raw]]:
         yield batch
 
 
-class Parts(Generic[T]):
+class Parts[T]:
     """Iterates over one batch, and then over the parts into which its sender splits it.
 
     A node rejects a whole request for one bad item. Halving finds it, and lets the others pass.

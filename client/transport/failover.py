@@ -24,8 +24,6 @@ keeps clients from retrying in step. Any other response is final. A retry has th
 and request id as the first attempt.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Sequence

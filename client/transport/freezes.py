@@ -14,8 +14,6 @@ A suspended machine needs no rule where its monotonic clock stands, as on Linux:
 limits reads the wall clock. Where that clock goes on, a suspension is a freeze.
 """
 
-from __future__ import annotations
-
 _MAX_LAG_MS = 500
 """A busy process may notice the end of a time limit this much later."""
 _MAX_REPEATED_POLLS = 3

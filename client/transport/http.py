@@ -14,13 +14,11 @@ thread. A plain request goes through `send`, its `ConnectionQueue` if it has one
                 the call of its own thread, and not those that share the request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from timeball.client.errors import TimeballError
 from timeball.client.runtime import running
@@ -46,11 +44,8 @@ from timeball.client.transport.sse import SILENCE_MS
 from timeball.client.transport.sync_pool import SyncConnection, SyncPool
 from timeball.client.transport.tls import TrustStore
 
-T = TypeVar("T")
-C = TypeVar("C", bound=Connection | SyncConnection)
 
-
-class Pool(Protocol[C]):
+class Pool[C: Connection | SyncConnection](Protocol):
     """What a transport needs of `AsyncPool` and `SyncPool`, which describe the methods."""
 
     queues: ConnectionQueues
@@ -63,7 +58,7 @@ class Pool(Protocol[C]):
     async def adopt(self, sock: socket.socket) -> C: ...
 
 
-async def drive(
+async def drive[T](
     steps: Steps[T],
     send: Callable[[Send], Awaitable[Reply | NoReply]],
     sleep: Callable[[float], Awaitable[None]] | None = None,
@@ -98,7 +93,7 @@ class HttpTransport:
             self._links = PerProcess(partial(DirectoryLink, urls[0]))
         self._closed = False
 
-    def drive(self, steps: Steps[T]) -> Coroutine[Any, Any, T]:
+    def drive[T](self, steps: Steps[T]) -> Coroutine[Any, Any, T]:
         """Run a flow; return its value or raise its exception."""
         return drive(steps, self.send, self._sleep)
 
@@ -155,7 +150,7 @@ class HttpTransport:
         """Return the calls that keep a directory's node alive. Without one, nothing reads them."""
         return set() if self._links is None else self._links.get().calls
 
-    def _take(self, pool: Pool[C], url: str) -> C | None:
+    def _take[C: Connection | SyncConnection](self, pool: Pool[C], url: str) -> C | None:
         """Return an idle connection, but none from before a directory was opened again.
 
         The directory may have been deleted and created again. The old one's node must get no job.
@@ -166,7 +161,7 @@ class HttpTransport:
             connection.close()
         return None
 
-    async def _exchange_in_turn(
+    async def _exchange_in_turn[C: Connection | SyncConnection](
         self, pool: Pool[C], ticket: Ticket, queue: ConnectionQueue
     ) -> Reply | NoReply:
         try:
@@ -180,7 +175,9 @@ class HttpTransport:
         finally:
             queue.leave(ticket)
 
-    async def _wait_for_node(self, pool: Pool[C], ticket: Ticket) -> NoReply | None:
+    async def _wait_for_node[C: Connection | SyncConnection](
+        self, pool: Pool[C], ticket: Ticket
+    ) -> NoReply | None:
         """Wait while a directory's node starts. That is no outage, so it uses the spare time.
 
         The time until the node's latest progress is spare too, so only a node that hangs fails it.
@@ -217,7 +214,9 @@ class HttpTransport:
         if self._links is not None:
             self._links.get().close()
 
-    async def _open(self, pool: Pool[C], ticket: Ticket) -> OpenedStream | Reply | NoReply:
+    async def _open[C: Connection | SyncConnection](
+        self, pool: Pool[C], ticket: Ticket
+    ) -> OpenedStream | Reply | NoReply:
         """Open a stream. It keeps its connection and closes it, so it takes none from the pool."""
         send = ticket.send
         connection = await self._connect_in_turn(pool, ticket, may_reuse=False)
@@ -238,7 +237,9 @@ class HttpTransport:
             if stream is None:
                 connection.close()
 
-    async def _exchange(self, pool: Pool[C], ticket: Ticket) -> Reply | NoReply:
+    async def _exchange[C: Connection | SyncConnection](
+        self, pool: Pool[C], ticket: Ticket
+    ) -> Reply | NoReply:
         if self._closed:
             raise closed_error()
         send = ticket.send
@@ -260,7 +261,7 @@ class HttpTransport:
             pool.put(send.url, connection)
         return _avoid_if_failed(response.reply(), send, pool, connection)
 
-    async def _connect_in_turn(
+    async def _connect_in_turn[C: Connection | SyncConnection](
         self, pool: Pool[C], ticket: Ticket, *, may_reuse: bool = True
     ) -> C | NoReply:
         """Open a connection, a few at a time. The handshakes of a burst would time out together."""
@@ -283,7 +284,9 @@ class HttpTransport:
         finally:
             queue.leave(ticket)
 
-    async def _connect(self, pool: Pool[C], ticket: Ticket) -> C | NoReply:
+    async def _connect[C: Connection | SyncConnection](
+        self, pool: Pool[C], ticket: Ticket
+    ) -> C | NoReply:
         if self._closed:
             raise closed_error()
         try:
@@ -389,7 +392,7 @@ class OpenedStream:
         self._connection.close()
 
 
-def _avoid_if_failed(
+def _avoid_if_failed[C: Connection | SyncConnection](
     reply: Reply | NoReply, send: Send, pool: Pool[C], connection: C
 ) -> Reply | NoReply:
     """Return the reply. If its node has failed, make the retry use a connection to another.

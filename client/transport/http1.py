@@ -1,7 +1,5 @@
 """HTTP/1.1 for both transports, without I/O: URLs, request bytes and the response parser."""
 
-from __future__ import annotations
-
 import math
 import ssl
 import time
@@ -232,7 +230,7 @@ def _epoch_s(date: bytes) -> int | None:
     try:
         parsed = parsedate_tz(date.decode("latin-1"))
         return None if parsed is None else mktime_tz(parsed)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

@@ -4,8 +4,6 @@ It may have any class, also that of a network error or of a response. But it say
 request: it ends the call of its own thread, and no other call that shares the request.
 """
 
-from __future__ import annotations
-
 _MARK = "_timeball_injected"
 
 

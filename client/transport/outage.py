@@ -1,7 +1,5 @@
 """Tells the user that no node responds: in the log while a call retries, and in its error."""
 
-from __future__ import annotations
-
 import logging
 
 from timeball.client import errors

@@ -4,8 +4,6 @@ It holds some file descriptors, and closes one just before it needs one. A task 
 first, so there are several.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

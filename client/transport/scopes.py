@@ -1,7 +1,5 @@
 """State that must not be shared across a fork or between event loops."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading
@@ -9,9 +7,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 _MAY_WAIT: dict[asyncio.AbstractEventLoop, Callable[[], bool]] = {}
 
@@ -64,7 +59,7 @@ def clock_of(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
     return loop.time if isinstance(loop, asyncio.BaseEventLoop) else time.monotonic
 
 
-class ContextValue(Generic[T]):
+class ContextValue[T]:
     """Gives a context variable a value for a `with` block, which may end in another context."""
 
     __slots__ = ("_outer", "_value", "_variable")
@@ -83,7 +78,7 @@ class ContextValue(Generic[T]):
             return
 
 
-class PerProcess(Generic[T]):
+class PerProcess[T]:
     """One value per process: a forked child makes its own on first use.
 
     This compares process ids, because servers that fork from C do not run `os.register_at_fork`
@@ -104,7 +99,7 @@ class PerProcess(Generic[T]):
             return self._values.setdefault(os.getpid(), self._make())
 
 
-class PerLoop(Generic[T]):
+class PerLoop[T]:
     """One value per event loop of each process; values of closed loops are dropped."""
 
     def __init__(self, make: Callable[[], T]) -> None:

@@ -1,7 +1,5 @@
 """Wakes one waiting caller, whether it is a task of an event loop or a thread."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -10,8 +10,6 @@ A signal handler or gevent may raise an error into a blocking call, even a `Time
 of the network, and swallowed by a retry.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl
@@ -73,7 +71,7 @@ class SyncConnection:
         self._unsent = b""
         try:
             self._timed(until_s).sendall(data)
-        except (ConnectionError, ssl.SSLEOFError):
+        except ConnectionError, ssl.SSLEOFError:
             # A proxy may respond (413, say) and close before it has read the whole request.
             # Reading then gives that response, or the error.
             self._is_refused = True

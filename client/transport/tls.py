@@ -1,7 +1,5 @@
 """Verifies the certificates of nodes, and explains a failed verification."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import ssl
@@ -84,21 +82,19 @@ def _load(path: Path) -> ssl.SSLContext:
     lines = (line.strip() for one in certificates for line in one.splitlines())
     try:
         return _new_context("\n".join(filter(None, lines)))
-    except (ssl.SSLError, TypeError):  # TypeError: not ASCII
+    except ssl.SSLError, TypeError:  # TypeError: not ASCII
         raise ValueError("a certificate in it is damaged; copy the file again") from None
 
 
 def verifying_context(
     ca_file: str | Path | None = None, certificates: str | None = None
 ) -> ssl.SSLContext:
-    """Return a client's context that accepts what a node accepts, on every version of Python.
+    """Return a client's context that accepts what a node accepts.
 
-    From 3.13, Python's default rejects a CA without a key usage, which `openssl req -x509` makes.
-    Before 3.13, it rejects an intermediate CA that is trusted without its root.
+    Python's default rejects a CA without a key usage, which `openssl req -x509` makes.
     """
     context = ssl.create_default_context(cafile=ca_file, cadata=certificates)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     return context
 
 

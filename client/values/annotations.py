@@ -1,11 +1,9 @@
 """Evaluates the annotations of a task, and takes them apart."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import inspect
-import sys
+from annotationlib import Format
 from collections import abc
 from collections.abc import Callable, Iterable, Sequence
 from types import SimpleNamespace, UnionType
@@ -31,13 +29,11 @@ class Unresolved(TypeError):
         )
 
 
-def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return a signature, in which a name that is not defined yet is a forward reference."""
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
-    return inspect.signature(function)
+    return inspect.signature(
+        function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF
+    )
 
 
 def resolve(function: Callable[..., Any], annotation: Any) -> Any:

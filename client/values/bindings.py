@@ -3,8 +3,6 @@
 `pay, order`, `partial(pay, order)`, `lambda: pay(order)` and `order.pay` all bind `order`.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import inspect

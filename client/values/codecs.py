@@ -4,8 +4,6 @@ They belong to the process, because a message or a checkpoint's value has no app
 selects among them, so no value can make a worker import or construct another class.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import weakref

@@ -5,10 +5,7 @@ them for the rest: other unions, `Iterable`, recursive aliases, codecs and Pydan
 An annotation that this cannot decode is left to Pydantic, which then also encodes its values.
 """
 
-from __future__ import annotations
-
 import dataclasses
-import inspect
 from collections import abc
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -30,6 +27,7 @@ from timeball.client.values.annotations import (
     is_typed_dict,
     members,
     parts,
+    signature_of,
 )
 from timeball.client.values.plain import (
     add_tags,
@@ -285,7 +283,7 @@ def _has_computed(record: Any, name: str, plain: Any) -> bool:
     """A field that `__post_init__` has set to what was sent stays, whatever its annotation."""
     try:
         return bool(to_builtins(getattr(record, name)) == to_builtins(plain))
-    except (AttributeError, Altered):
+    except AttributeError, Altered:
         return False
 
 
@@ -327,7 +325,7 @@ def is_unchanged(value: Any, plain: Any) -> bool:
     if type(plain) is dict:
         return value.keys() == plain.keys() and all(is_unchanged(value[k], plain[k]) for k in plain)
     if type(plain) is list:
-        return len(value) == len(plain) and all(map(is_unchanged, value, plain))
+        return len(value) == len(plain) and all(map(is_unchanged, value, plain, strict=True))
     return value is plain or bool(value == plain)
 
 
@@ -353,7 +351,7 @@ def _msgspec_decodes(kind: Any) -> bool:
     try:
         msgspec.json.Decoder(kind)
         return not any(map(_is_unsupported, _msgspec_parts(kind)))
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return False
 
 
@@ -365,7 +363,7 @@ def _recomputes_fields(kind: Any) -> bool:
     fields = dataclasses.fields(cls)
     if not any(field.compare and not field.init for field in fields):
         return False
-    return inspect.signature(cls).parameters.keys() == {x.name for x in fields if x.init}  # type: ignore[arg-type]
+    return signature_of(cls).parameters.keys() == {x.name for x in fields if x.init}  # type: ignore[arg-type]
 
 
 def _crashes_msgspec(kind: Any) -> bool:

@@ -1,7 +1,5 @@
 """Decides whether a single value has arrived equal, also if its class cannot say so with `==`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal

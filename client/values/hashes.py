@@ -9,8 +9,6 @@ The *canonical hashes* leave out the fields of records that have their defaults.
 beside the others, which workers of earlier releases compare.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import hashlib
@@ -234,7 +232,7 @@ def _describe_one(value: Any, budget: list[int], depth: int) -> str:
     parts = _keys_and_values(fields)
     budget[0] -= len(parts) // 2  # each pair counts as a part too
     texts = _describe(parts, budget, depth + 2)
-    return f"{{{','.join(sorted(map('[{},{}]'.format, texts[::2], texts[1::2])))}}}"
+    return f"{{{','.join(sorted(map('[{},{}]'.format, texts[::2], texts[1::2], strict=True)))}}}"
 
 
 def _keys_and_values(fields: Mapping[Any, Any]) -> list[Any]:

@@ -4,8 +4,6 @@ numpy is optional. Its values are recognised by their classes, so it is imported
 that is an array or has been one.
 """
 
-from __future__ import annotations
-
 import base64
 from contextlib import suppress
 from datetime import date, timedelta

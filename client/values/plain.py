@@ -11,8 +11,6 @@ own encoding as the receiver will, and compares the two (`find_hints`).
     Altered  the error for a value that would not arrive as it is
 """
 
-from __future__ import annotations
-
 import base64
 import copy
 import functools
@@ -322,7 +320,7 @@ def decode_other(kind: type, value: Any) -> Any:
         return value
     try:
         return ZoneInfo(value)
-    except (LookupError, ValueError, TypeError, OSError):
+    except LookupError, ValueError, TypeError, OSError:
         raise ValueError(f"expected an IANA time zone, got {value!r}") from None
 
 
@@ -583,7 +581,7 @@ def apply_hints(
             codecs.named(str(hint[0]).partition(":")[2])  # its error says what to do
         try:
             _restore(values, hint[1:], str(hint[0]), choices.get(str(hint[1]), {}))
-        except (LookupError, TypeError, ValueError, AttributeError):
+        except LookupError, TypeError, ValueError, AttributeError:
             raise ValueError(f"the type hint {hint} does not match the value") from None
 
 

@@ -6,8 +6,6 @@ The data is Pydantic's own JSON. If that cannot hold a value, such as bytes that
 array, it is what Pydantic's Python mode gives, with each such part in a `{TAG: ...}`.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Callable
@@ -119,7 +117,7 @@ def _dump(serialise: Callable[..., Any], value: Any, by_alias: bool, add_tags: C
     try:
         # Pydantic's warnings add nothing: the sender decodes the value again, and compares it.
         return serialise(value, mode="json", by_alias=by_alias, round_trip=True, warnings=False)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         data = serialise(value, mode="python", by_alias=by_alias, round_trip=True, warnings=False)
         return add_tags(data)
 

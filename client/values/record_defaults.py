@@ -13,8 +13,6 @@ A declared schedule, and a call of an older worker, have one hash only. The work
 that lack fields. A schedule's form counts only if the task decodes it to the same arguments.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import sys

@@ -1,7 +1,5 @@
 """What an error advises for a class whose instances cannot be sent."""
 
-from __future__ import annotations
-
 from typing import Any, get_args
 
 REMEDY = (

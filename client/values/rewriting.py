@@ -1,7 +1,5 @@
 """Copies a value with some of its parts replaced, and knows the place and annotation of each."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Sequence
 from itertools import islice

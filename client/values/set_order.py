@@ -4,8 +4,6 @@ A set of numbers keeps its order. A set without an annotation is not sorted if i
 hints, as bytes do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 from numbers import Number

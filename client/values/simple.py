@@ -6,8 +6,6 @@ explains what is wrong with one.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Mapping
 from math import isfinite

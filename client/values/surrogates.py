@@ -3,8 +3,6 @@
 UTF-8 cannot hold them. Each is stored as U+FFFD, and a type hint lists what was there.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The aliases of the tasks in this process, by which stored data may name a renamed task."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice, product
 from typing import Any

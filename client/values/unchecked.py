@@ -1,7 +1,5 @@
 """`check_arguments="warn"`: a plain value that does not fit its annotation travels as it is."""
 
-from __future__ import annotations
-
 import logging
 from typing import Literal, get_args
 

@@ -3,8 +3,6 @@
 They are stored beside the value and not as text in it, so that its other readers get timestamps.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from datetime import datetime, timedelta, timezone

@@ -1,7 +1,5 @@
 """`ValueType`, the annotation of a parameter, result or message, which decodes their values."""
 
-from __future__ import annotations
-
 import copy
 import functools
 import hashlib
@@ -301,7 +299,7 @@ def type_of(value: Any) -> ValueType | None:
     """Guess the annotation that a value would have, from the types of its items."""
     try:
         return value_type(_annotation_of([value]))
-    except (TypeError, NameError, RecursionError):
+    except TypeError, NameError, RecursionError:
         return None
 
 

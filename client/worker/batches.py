@@ -4,8 +4,6 @@ The call takes one slot. If it fails as a whole, the calls that `handlers.batch_
 follow in that slot. Each call has the whole timeout. See `handlers.batches` for the handler.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Container

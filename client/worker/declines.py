@@ -8,8 +8,6 @@ again to a claim that names the same `code`. Neither uses an attempt. There are 
   because its main thread has ended.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

@@ -7,8 +7,6 @@ refuses. Their hooks run here, in a thread of the worker, while the failure is r
 An *observer* is an error tracker, such as Sentry. It gets only the failures that are not retried.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -21,8 +21,6 @@ While other workers' claims wait in line, the worker spends most of its own wait
 become free meanwhile, so its next claim is larger.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

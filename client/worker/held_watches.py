@@ -4,8 +4,6 @@ They bypass the batches of checkpoints, which they would hold up. Each has a con
 so beyond a few, the runs that come next share one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from contextvars import Context

@@ -4,8 +4,6 @@
 cancelled with the worker, and may have undone the handler's work.
 """
 
-from __future__ import annotations
-
 import threading
 
 from timeball.client.handlers.error_groups import with_causes

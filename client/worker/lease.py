@@ -13,11 +13,9 @@ out here has *lapsed*: its handler is asked to stop, but one that ends without n
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -53,10 +51,10 @@ _OUTLIVED: Final = (
     "timeout_ms, or raise --recycle-drain"
 )
 
-Route: TypeAlias = Callable[[ExecutionContext], HandlerSpec]
+type Route = Callable[[ExecutionContext], HandlerSpec]
 """Chooses the handler of a delivery; raises if there is none."""
 
-Outcome: TypeAlias = msgspec.Raw | BaseException | None
+type Outcome = msgspec.Raw | BaseException | None
 """An encoded result, an error, or None for no result."""
 
 

@@ -12,8 +12,6 @@ that is less. It is then released, and gives its cost back.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

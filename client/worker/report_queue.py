@@ -4,13 +4,10 @@ A report names its lease's fencing token, which makes it safe to repeat. Giving 
 finished job again. So that happens only if a node rejects the report itself, or the API key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from random import Random
-from typing import Generic, TypeVar
 
 from timeball.client.errors import ACCESS_ERRORS, TimeballError
 from timeball.client.messages import MAX_BATCH, Report
@@ -26,12 +23,11 @@ _REJECTED = (400, 413, 422)
 _BUSY_S = 0.05
 """After this long without a report, a worker is idle."""
 
-Item = TypeVar("Item")
 Responses = Sequence[Report] | TimeballError
 """One response per lease, the rejection of a single lease's report, or that of the API key."""
 
 
-class ReportQueue(Generic[Item]):
+class ReportQueue[Item]:
     """One kind of report. `sending` gets each batch first, and `settled` once it is acknowledged.
 
     One request is in flight, so batches grow with the round trip. Only a full batch goes beside it.

@@ -1,7 +1,5 @@
 """The options of a worker, and what all of its parts use while it runs."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Routes SIGTERM and SIGINT to the running workers of the main thread, on any platform."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import os

@@ -22,8 +22,6 @@ A `BatchCall` stands for the jobs of a batch, which share one call and one slot.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -9,13 +9,11 @@ the order of its branches. An outcome is uploaded before its report is queued, s
 no batch.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -45,9 +43,6 @@ from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import UNCALLED_NOTE, Lease
 from timeball.client.worker.store_watch import StoreWatch
 from timeball.client.workflows.steps import INPUTS
-
-T = TypeVar("T")
-Item = TypeVar("Item", bound=Request)
 
 # A job is postponed by a quarter of the outage so far, within these bounds.
 _MIN_DELAY_MS = 2_000
@@ -121,7 +116,7 @@ class Transfers:
         context.notes.pop(MASKER_NOTE, None)  # that of a warning does not know the values
         del context.notes[UNCALLED_NOTE]
 
-    async def upload(self, lease: Lease, report: Item) -> Item:
+    async def upload[Item: Request](self, lease: Lease, report: Item) -> Item:
         """Return a report with references in place of its large values."""
 
         def check(is_outage: bool) -> None:
@@ -158,7 +153,7 @@ class Transfers:
             raise ExecutionCancelled("the handler was interrupted")
         return self._keeper.leases[token]
 
-    async def _transfer(self, token: int, method: Callable[[T], Awaitable[T]], message: T) -> T:
+    async def _transfer[T](self, token: int, method: Callable[[T], Awaitable[T]], message: T) -> T:
         """Move a value of a checkpoint. During an outage of the store, its run frees its slot."""
         lease = self._held(token)
         is_slotless = False
@@ -183,7 +178,7 @@ class Transfers:
                 await self.slots[lease.queue].regain_slot(lease)
             return result
 
-    async def _with_stored(self, item: Item) -> Item:
+    async def _with_stored[Item: Request](self, item: Item) -> Item:
         # A value in a store that the other workers do not use could never be read.
         await self._watch.verify()
         return await self._client._with_stored(item)
@@ -209,7 +204,7 @@ async def loaded(
 ) -> Delivery:
     """Return a delivery with its values, so that a replay is as fast as with small ones."""
 
-    async def load(method: Callable[[Any], Awaitable[T]], value: Any) -> T:
+    async def load[T](method: Callable[[Any], Awaitable[T]], value: Any) -> T:
         return await persistently(client, partial(method, value), check)
 
     payload = await load(client._load_payload, delivery.payload)

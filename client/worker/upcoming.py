@@ -10,8 +10,6 @@ Wake-ups are spaced a few milliseconds apart, because one costs as much as sever
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq

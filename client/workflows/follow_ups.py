@@ -1,7 +1,5 @@
 """Collects the jobs and steps that a handler's completion carries."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import deque

@@ -12,12 +12,10 @@ It is a key of `args`, not a field of the envelope, so that a worker of an earli
 attempt instead of running the task without those arguments.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Generic, NoReturn, Protocol, Self, TypeVar, cast, get_args, overload
+from typing import Any, NoReturn, Protocol, Self, cast, get_args, overload
 
 import msgspec
 
@@ -26,8 +24,6 @@ from timeball.client.messages import NewStep, ParentResult, When
 from timeball.client.values.task_aliases import renamed_tasks
 
 INPUTS = "$inputs"
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 
 _LABEL = re.compile(r"[A-Za-z0-9_.:-]{1,63}")
 
@@ -90,7 +86,7 @@ def select(
                 selected[name] = [one for one in added[wanted.of] if _task_of(one) in tasks]
             else:
                 selected[name] = [direct[at] for bounds in wanted for at in range(*bounds)]
-    except (IndexError, msgspec.ValidationError):
+    except IndexError, msgspec.ValidationError:
         raise ValueError(f"{INPUTS} does not match the step's {len(direct)} parents") from None
     return selected
 
@@ -99,15 +95,15 @@ def _task_of(parent: ParentResult) -> str:
     return parent.step.rpartition("/")[2].partition(":")[0]
 
 
-class Returning(Protocol[T_co]):
-    """A task whose function returns a `T_co`."""
+class Returning[T](Protocol):
+    """A task whose function returns a `T`."""
 
     name: str
 
-    def __call__(self, *args: Any, **kwargs: Any) -> T_co: ...
+    def __call__(self, *args: Any, **kwargs: Any) -> T: ...
 
 
-class Step(Generic[T_co]):
+class Step[T]:
     """One call of a task in a workflow. Create it with `Task.step`."""
 
     def __init__(
@@ -115,7 +111,7 @@ class Step(Generic[T_co]):
         task: str,
         job: NewStep,
         parents: Iterable[Step[Any]],
-        decode: Callable[..., T_co],
+        decode: Callable[..., T],
         call: OutgoingCall | None = None,
     ) -> None:
         self._task = task
@@ -131,7 +127,7 @@ class Step(Generic[T_co]):
         return f"<step {self._task}{':' if self._label else ''}{self._label}>"
 
     @property
-    def output(self) -> T_co:
+    def output(self) -> T:
         """Stands for this step's result as an argument of another step, which then waits for it.
 
         Pass it as a whole argument, or in a list that holds only outputs. It has the result's type
@@ -141,12 +137,12 @@ class Step(Generic[T_co]):
         values that JSON cannot express, and the parameter's annotation differs from the parent's
         return type, that worker must import the parent's task too.
         """
-        return cast("T_co", Output(self, self._decode))
+        return cast("T", Output(self, self._decode))
 
     @overload
-    def outputs_of(self, task: Returning[Coroutine[Any, Any, T]], /) -> list[T]: ...
+    def outputs_of[R](self, task: Returning[Coroutine[Any, Any, R]], /) -> list[R]: ...
     @overload
-    def outputs_of(self, task: Returning[T], /) -> list[T]: ...
+    def outputs_of[R](self, task: Returning[R], /) -> list[R]: ...
     def outputs_of(self, task: Returning[Any], /) -> Any:
         """Like `output`, for the results of the steps of `task` that this one adds at run time."""
         return Output(self, cast("Any", task)._result_type, base_name(task.name))
@@ -179,7 +175,7 @@ class Step(Generic[T_co]):
 Steps = Step[Any] | Iterable[Step[Any]]
 
 
-def decoder_of(step: Step[T]) -> Callable[..., T]:
+def decoder_of[T](step: Step[T]) -> Callable[..., T]:
     """Return the function that decodes a step's result."""
     return step._decode
 

@@ -1,7 +1,5 @@
 """`Workflow`, which submits a graph of steps and waits for its result."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy
@@ -9,7 +7,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
-from typing import Any, Generic, Literal, Self, TypeVar, overload
+from typing import Any, Literal, Self, overload
 
 from timeball.client.api import facts
 from timeball.client.api.client import Client
@@ -34,9 +32,6 @@ from timeball.client.messages import (
 from timeball.client.outbox import destination
 from timeball.client.outbox.destination import RowPending, RowRefused, Unsent
 from timeball.client.workflows.steps import Graph, Step, Steps, calls_of, decoder_of, flatten
-
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 
 _MAX_FAILURES = 100
 _EMPTY_ID = "wf-empty"
@@ -132,7 +127,7 @@ class _Run:
     async def _cancel(self, force: bool) -> bool:
         try:
             return bool((await self._call("cancel_workflow", force=force)).status == "changed")
-        except (NotFound, RowRefused):  # a workflow in the archive can only be read
+        except NotFound, RowRefused:  # a workflow in the archive can only be read
             # An ended run needs no cancel, and `_state` raises NotFound for an unknown one.
             if await self._state() == "running":
                 raise
@@ -161,7 +156,7 @@ class _Run:
         return str(found.execution_id)
 
 
-class SyncWorkflowRun(_Run, Generic[T_co]):
+class SyncWorkflowRun[T](_Run):
     """The handle of a workflow's run, as `enqueue` and `job` return it. Its methods block."""
 
     def state(self) -> WorkflowState:
@@ -172,10 +167,10 @@ class SyncWorkflowRun(_Run, Generic[T_co]):
         """Return the numbers of steps as `done` and `total`; None while it is in an outbox."""
         return run_sync(self._progress())
 
-    def result(self, *, wait: timedelta | None = None, wait_ms: Duration | None = None) -> T_co:
+    def result(self, *, wait: timedelta | None = None, wait_ms: Duration | None = None) -> T:
         """Wait for at most `wait`, or without a limit. Raises as `Workflow.result` does."""
         with facts.by_handle():
-            value: T_co = self._read(self.id, wait_ms=destination.wait_limit(wait_ms, wait))
+            value: T = self._read(self.id, wait_ms=destination.wait_limit(wait_ms, wait))
         return value
 
     def cancel(self, *, force: bool = False) -> bool:
@@ -204,7 +199,7 @@ class SyncWorkflowRun(_Run, Generic[T_co]):
         )
 
 
-class WorkflowRun(_Run, Generic[T_co]):
+class WorkflowRun[T](_Run):
     """The handle of a workflow's run in async code, as `aenqueue` and `ajob` return it."""
 
     async def state(self) -> WorkflowState:
@@ -215,12 +210,10 @@ class WorkflowRun(_Run, Generic[T_co]):
         """Like `SyncWorkflowRun.progress`."""
         return await self._progress()
 
-    async def result(
-        self, *, wait: timedelta | None = None, wait_ms: Duration | None = None
-    ) -> T_co:
+    async def result(self, *, wait: timedelta | None = None, wait_ms: Duration | None = None) -> T:
         """Like `SyncWorkflowRun.result`."""
         with facts.by_handle():
-            value: T_co = await self._read(self.id, wait_ms=destination.wait_limit(wait_ms, wait))
+            value: T = await self._read(self.id, wait_ms=destination.wait_limit(wait_ms, wait))
         return value
 
     async def cancel(self, *, force: bool = False) -> bool:
@@ -246,7 +239,7 @@ class WorkflowRun(_Run, Generic[T_co]):
         )
 
 
-class Workflow(Generic[T_co]):
+class Workflow[T]:
     """A graph of steps: those given, and all that they wait for. It can be submitted many times.
 
     Args:
@@ -262,10 +255,12 @@ class Workflow(Generic[T_co]):
     """
 
     @overload
-    def __init__(self: Workflow[T], result: Step[T], /, *others: Steps, name: str = "") -> None: ...
+    def __init__[R](
+        self: Workflow[R], result: Step[R], /, *others: Steps, name: str = ""
+    ) -> None: ...
     @overload
-    def __init__(
-        self: Workflow[list[T]], result: Iterable[Step[T]], /, *others: Steps, name: str = ""
+    def __init__[R](
+        self: Workflow[list[R]], result: Iterable[Step[R]], /, *others: Steps, name: str = ""
     ) -> None: ...
     def __init__(self, result: Steps, /, *others: Steps, name: str = "") -> None:
         self.name = name
@@ -292,17 +287,17 @@ class Workflow(Generic[T_co]):
         bound._connection = destination.borrow(connection)
         return bound
 
-    def enqueue(self, *, idempotency_key: str | None = None) -> SyncWorkflowRun[T_co]:
+    def enqueue(self, *, idempotency_key: str | None = None) -> SyncWorkflowRun[T]:
         """Start one run: `submit` with `current_sync_client`."""
         client = destination.enqueuing_sync_client(self._connection, self._app)
         return self.submit(client, idempotency_key=idempotency_key)
 
-    async def aenqueue(self, *, idempotency_key: str | None = None) -> WorkflowRun[T_co]:
+    async def aenqueue(self, *, idempotency_key: str | None = None) -> WorkflowRun[T]:
         """Like `enqueue`, for async code. It uses `current_client`."""
         client = await destination.enqueuing_client(self._connection, self._app)
         return await self.submit(client, idempotency_key=idempotency_key)
 
-    def job(self, workflow_id: str, /) -> SyncWorkflowRun[T_co]:
+    def job(self, workflow_id: str, /) -> SyncWorkflowRun[T]:
         """Return the handle of a run, given the `id` of an earlier handle.
 
         The run must have this workflow's name and result step; its arguments may differ. Ids can
@@ -315,7 +310,7 @@ class Workflow(Generic[T_co]):
         client = run_sync(self._find(workflow_id, blocking=True))
         return SyncWorkflowRun(workflow_id, "created", partial(self.result, client), client)
 
-    async def ajob(self, workflow_id: str, /) -> WorkflowRun[T_co]:
+    async def ajob(self, workflow_id: str, /) -> WorkflowRun[T]:
         """Like `job`, for async code."""
         client = await self._find(workflow_id, blocking=False)
         return WorkflowRun(workflow_id, "created", partial(self.result, client), client)
@@ -350,12 +345,12 @@ class Workflow(Generic[T_co]):
             f"workflow {self.name!r} has no run {clip(given, 80)!r}, or it is no longer retained"
         )
 
-    def get_result(self, workflow_id: str, /, *, wait_ms: Duration | None = None) -> T_co:
+    def get_result(self, workflow_id: str, /, *, wait_ms: Duration | None = None) -> T:
         """Wait for a run and return its result: `result` with the current client."""
         client: SyncClient = destination.reading_client(workflow_id, self._app, blocking=True)
         return self.result(client, workflow_id, wait_ms=wait_ms)
 
-    async def aget_result(self, workflow_id: str, /, *, wait_ms: Duration | None = None) -> T_co:
+    async def aget_result(self, workflow_id: str, /, *, wait_ms: Duration | None = None) -> T:
         """Like `get_result`, for async code."""
         client: Client = destination.reading_client(workflow_id, self._app, blocking=False)
         return await self.result(client, workflow_id, wait_ms=wait_ms)
@@ -363,11 +358,11 @@ class Workflow(Generic[T_co]):
     @overload
     def submit(
         self, client: Client, /, *, idempotency_key: str | None = None
-    ) -> Coroutine[Any, Any, WorkflowRun[T_co]]: ...
+    ) -> Coroutine[Any, Any, WorkflowRun[T]]: ...
     @overload
     def submit(
         self, client: SyncClient, /, *, idempotency_key: str | None = None
-    ) -> SyncWorkflowRun[T_co]: ...
+    ) -> SyncWorkflowRun[T]: ...
     def submit(self, client: Client | SyncClient, /, *, idempotency_key: str | None = None) -> Any:
         """Create all steps, or none. Await it with a `Client`. Raises as `create_workflow` does."""
         if self._connection is not None:
@@ -396,11 +391,11 @@ class Workflow(Generic[T_co]):
     @overload
     def result(
         self, client: Client, workflow_id: str, /, *, wait_ms: Duration | None = None
-    ) -> Coroutine[Any, Any, T_co]: ...
+    ) -> Coroutine[Any, Any, T]: ...
     @overload
     def result(
         self, client: SyncClient, workflow_id: str, /, *, wait_ms: Duration | None = None
-    ) -> T_co: ...
+    ) -> T: ...
     def result(
         self, client: Client | SyncClient, workflow_id: str, /, *, wait_ms: Duration | None = None
     ) -> Any:

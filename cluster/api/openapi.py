@@ -3,8 +3,6 @@
 The document is built once per process, and is the same on every node of a release.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Iterable, Sequence

@@ -4,8 +4,6 @@ A new endpoint in an existing module of `endpoints/` needs no change here. A new
 line in `ENDPOINTS`.
 """
 
-from __future__ import annotations
-
 import functools
 
 from timeball.cluster.api.calls.auditing import AuditRule

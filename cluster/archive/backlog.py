@@ -1,7 +1,5 @@
 """Collects samples of the backlog until they are written. Equal samples in a row become one."""
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from itertools import chain, islice

@@ -13,8 +13,6 @@ is shared by the executions of one shape (see `packing`). Start reading at `Capt
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from timeball.cluster.archive import rows

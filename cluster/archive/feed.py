@@ -5,8 +5,6 @@ entry. If the storage is down, the buffer is dropped instead, and the entries th
 gap, like those that a snapshot skips.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator

@@ -17,8 +17,6 @@ removal is known. A leader with a gap may have missed a replay, so it refuses to
 archive. An evicted range hides no replay, so its dead letters stay usable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

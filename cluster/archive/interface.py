@@ -1,12 +1,10 @@
 """The archive as request handlers see it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -46,8 +44,6 @@ _MAX_PARTS_READ = 32
 """For the results of one page of steps."""
 _LOOKUPS = 200
 """In one read."""
-
-R = TypeVar("R")
 
 
 class ArchiveUnavailable(Exception):
@@ -137,7 +133,7 @@ class Archive:
         """Hurry the state's latest compaction, which has this index. Return whether it is done."""
         return True
 
-    async def read(self, command: commands.Read, expected: type[R]) -> R:  # noqa: ARG002
+    async def read[R](self, command: commands.Read, expected: type[R]) -> R:  # noqa: ARG002
         """Execute a command once the archive has caught up."""
         raise ArchiveUnavailable(_OFF)
 

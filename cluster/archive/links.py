@@ -1,7 +1,5 @@
 """The two ways to reach the archive's storage: a child process, or calls within this process."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

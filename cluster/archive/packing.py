@@ -12,8 +12,6 @@ single rows.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

@@ -5,8 +5,6 @@ megabytes, which take a slow link longer than a write may wait. So it is sent in
 the one before has arrived, and each so small that the link carries it in about `PART_S`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

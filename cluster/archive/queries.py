@@ -3,8 +3,6 @@
 A *position* orders finished executions by when they finished. It is the same on every node.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 import msgspec

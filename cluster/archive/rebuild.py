@@ -11,8 +11,6 @@ workflow needs a line in `WorkflowRecord` and one in `SummaryRecord`; both are f
 `tests/properties/test_record_round_trips.py` fails if a field is lost.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from timeball.cluster.archive.rows import Row

@@ -4,8 +4,6 @@ The rest of the size limit is for the jobs that were accepted already. The leade
 archive. `storage.retention` says which records these are.
 """
 
-from __future__ import annotations
-
 from timeball.cluster.archive.interface import Archive
 from timeball.cluster.state.schema import operations
 

@@ -1,13 +1,16 @@
 """The row: what the archive stores of one finished execution. Part of archive schema 1."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
+from compression import zstd
 from dataclasses import dataclass
 from typing import ClassVar, Final
 
 import msgspec
-import zstandard
+
+_COMPRESSION: Final[dict[int, int]] = {
+    zstd.CompressionParameter.compression_level: 1,
+    zstd.CompressionParameter.checksum_flag: True,
+}
 
 PLACE_BITS: Final = 22
 """A position is a log index, followed by this many bits that count the rows of that entry."""
@@ -147,9 +150,14 @@ def encode_rows(items: Sequence[Item]) -> bytes:
     return b"".join([head, *[one.body if type(one) is Pack else encode(one) for one in items]])
 
 
+def compress(data: bytes) -> bytes:
+    """Compress encoded rows. The checksum is what finds damage in the archive."""
+    return zstd.compress(data, options=_COMPRESSION)
+
+
 def exported_rows(data: bytes) -> list[Row]:
     """Return the rows of an exported `Piece`."""
-    return decode_rows(zstandard.decompress(data)) if data else []
+    return decode_rows(zstd.decompress(data)) if data else []
 
 
 def unpack(items: Sequence[Item]) -> list[Row]:

@@ -1,13 +1,10 @@
 """The working archive of a node: it schedules writes, serves reads and reports its condition."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -31,7 +28,6 @@ from timeball.cluster.runtime.idle import REST_S, IdlePacer
 from timeball.cluster.state.machine import StateMachine
 
 _log = logging.getLogger(__name__)
-R = TypeVar("R")
 
 TICK_S = 1.0
 SLOW_S = 5.0
@@ -350,7 +346,7 @@ class ArchiveService(Archive):
         indexes = self.feed.skipped_index + self._state.erasures.index
         return counters.replayed + counters.purged + indexes
 
-    async def read(self, command: commands.Read, expected: type[R]) -> R:
+    async def read[R](self, command: commands.Read, expected: type[R]) -> R:
         if self._is_slow():
             raise ArchiveUnavailable(_SLOW)
         while True:
@@ -464,7 +460,7 @@ def _describe_copy(summary: commands.Summary) -> str:
     )
 
 
-async def _within(future: asyncio.Future[R], timeout_s: float) -> R:
+async def _within[R](future: asyncio.Future[R], timeout_s: float) -> R:
     """Wait for a result. A request handler starts outside any task, so it cannot use `timeout`."""
     try:
         done, _ = await asyncio.wait([future], timeout=timeout_s)

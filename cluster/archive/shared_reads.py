@@ -4,15 +4,11 @@ A stream or a list of checkpoints is read in many parts, often by many clients a
 whole record for each part would cost far more than the part, and would hold up all other reads.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable
 from contextlib import AbstractAsyncContextManager, nullcontext
-from typing import Any, Final, NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final, NamedTuple
 
 LARGE_BYTES: Final = 64 * 1024
 _LOAD_SLOTS: Final = 2
@@ -43,7 +39,7 @@ class SharedReads:
         """Each is set to whether its record is small, so that those who wait load it themselves."""
         self._load_slots = asyncio.Semaphore(_LOAD_SLOTS)
 
-    async def get(self, key: Hashable, load: Callable[[], Awaitable[tuple[T, int]]]) -> T:
+    async def get[T](self, key: Hashable, load: Callable[[], Awaitable[tuple[T, int]]]) -> T:
         """Return a record. `load` returns it with its size, or with 0 if it must not be kept."""
         while True:
             kept = self._kept.get(key)
@@ -62,7 +58,7 @@ class SharedReads:
         kept = self._kept.get(key)
         return nullcontext() if kept is not None and self._is_current(kept) else self._load_slots
 
-    async def _load(self, key: Hashable, load: Callable[[], Awaitable[tuple[T, int]]]) -> T:
+    async def _load[T](self, key: Hashable, load: Callable[[], Awaitable[tuple[T, int]]]) -> T:
         self._loading[key] = asyncio.get_running_loop().create_future()
         # The version is read first, so a record that is removed during the load is out of date.
         version = self._version()

@@ -1,11 +1,8 @@
 """Keeps the archive's storage open and fed, whatever happens to its process or its files."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -16,7 +13,6 @@ from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.links import Link
 
 _log = logging.getLogger(__name__)
-R = TypeVar("R")
 _DROP_LOG_S = 60.0
 
 
@@ -86,7 +82,7 @@ class StorageClient:
             self.problem = ""
         self._changed()
 
-    async def read(self, command: commands.Read, expected: type[R]) -> R:
+    async def read[R](self, command: commands.Read, expected: type[R]) -> R:
         reply = await self.link.read(command)
         if isinstance(reply, Failure):
             # Only damage needs a repair. Any other failed read says nothing about the writes.

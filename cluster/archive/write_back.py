@@ -8,8 +8,6 @@ Each step takes its records from memory at the entry that the archive has reache
 brings back one that was replayed, purged or erased.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from operator import attrgetter

@@ -5,8 +5,6 @@ condition holds for now. A subject that appears raises an alarm, and one that va
 So a rule that cannot be judged is left out of the result, which is not the same as no subjects.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ first. So the leader notes which pages have such letters, and reads those pages 
 None of this is replicated: a retried letter no longer matches, so a new leader finds the rest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from timeball.cluster.background.selection import Selection

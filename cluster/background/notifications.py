@@ -5,8 +5,6 @@ has sensitive arguments. A command is the exception, because `MAILTO` exists to 
 variables were masked in that when the worker reported it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 from urllib.parse import quote, urlencode

@@ -4,8 +4,6 @@ Each decision is a `Notify` that names the revision of the rule that it was made
 the decision of a deposed leader, therefore changes nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ Only the leader knows the workers. It keeps nothing in the state: a new leader h
 as new ones, and so tries every parked run once. The runs' own backoff covers whatever this misses.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

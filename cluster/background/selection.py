@@ -4,8 +4,6 @@ Unfinished executions come oldest first, so that a move keeps their order. Dead 
 first, from memory and then from the archive.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -3,8 +3,6 @@
 Each frame is a `Piece` or a `StatisticsPage`, as a peer would receive it.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import closing
 from functools import partial

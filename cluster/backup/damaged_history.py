@@ -7,22 +7,19 @@ A replay moves a dead letter from the archive to the log. If the log has lost th
 has the letter, so even an intact archive is then built again.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 
-import zstandard
 from msgspec.structs import replace
 
 from timeball._system import users
 from timeball.cluster.archive import commands
 from timeball.cluster.archive.commands import Gap, Piece, RetentionPolicy, Summary
 from timeball.cluster.archive.feed import WRITE_BYTES, Feed
-from timeball.cluster.archive.rows import Row, encode, end_of
+from timeball.cluster.archive.rows import Row, compress, encode, end_of
 from timeball.cluster.archive.storage.damaged_file import DamagedFile, merge_rows
 from timeball.cluster.archive.storage.database import DAMAGED_NAME, FILE_NAME
 from timeball.cluster.archive.storage.engine import StorageEngine
@@ -125,8 +122,8 @@ def _pieces(rows: Iterable[Row], gap: Gap) -> Iterator[Piece]:
         batch.append(row)
         size += len(row.body)
         if size >= WRITE_BYTES:
-            yield Piece(after, row.position, zstandard.compress(encode(batch)))
+            yield Piece(after, row.position, compress(encode(batch)))
             after = row.position
             batch = []
             size = 0
-    yield Piece(after, gap.through, zstandard.compress(encode(batch)))
+    yield Piece(after, gap.through, compress(encode(batch)))

@@ -1,7 +1,5 @@
 """Builds new data from the damaged data of a node without peers, which stays as it is."""
 
-from __future__ import annotations
-
 import random
 from contextlib import closing
 from pathlib import Path

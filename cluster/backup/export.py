@@ -1,7 +1,5 @@
 """Encodes the replicated state as a backup, while log entries continue to be applied."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import closing
 
@@ -23,7 +21,7 @@ def export_state(
     now_ms: int,
     removed: tuple[str, ...] = (),
     continued: BackupEncoder | None = None,
-) -> Generator[bytes, None, None]:
+) -> Generator[bytes]:
     """Yield a backup of the state as it is when the first piece is requested.
 
     Each piece takes bounded time and memory. Exhaust or close the generator. Raises StateReplaced.

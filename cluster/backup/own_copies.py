@@ -3,9 +3,6 @@
 None is deleted for an erase, because each may be the only way back. The erase names them instead.
 """
 
-from __future__ import annotations
-
-import glob
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -40,9 +37,8 @@ def own_copies(data: Path, *, has_archive: bool) -> list[str]:
         paths.append(data / DIRECTORY / FILE_NAME)
     for backups in [home / BACKUPS for home in homes]:
         for pattern in _PATTERNS:
-            # It may be another user's, at which `Path.glob` raises before Python 3.13.
-            paths += [backups / name for name in sorted(glob.glob(pattern, root_dir=backups))]
-    return [str(path) for path in paths if os.path.exists(path)]
+            paths += sorted(backups.glob(pattern))
+    return [str(path) for path in paths if path.exists()]
 
 
 def values_of_upgrade_backup(data: Path) -> set[bytes]:

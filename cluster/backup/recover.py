@@ -4,8 +4,6 @@ The lost disks may have been ahead of the survivor. So, like a restore, a recove
 the log and voids the old cluster's tokens.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

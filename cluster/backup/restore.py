@@ -9,8 +9,6 @@ still join once the cluster has formed, and learns the origin with the founders.
 restored late rejoins like a replaced disk.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Iterator

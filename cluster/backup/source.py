@@ -1,7 +1,5 @@
 """Opens the backup that a user names: a file, standard input, or an object in a bucket."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections.abc import Callable, Iterator

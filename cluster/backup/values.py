@@ -4,8 +4,6 @@ An object gets the key that it had. So the restores of all nodes write the same 
 the first has anything to do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -4,8 +4,6 @@ It never moves to other ports unasked: programs that already run would still use
 and so send their jobs to another project's cluster.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The command `timeball grow`."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import closing

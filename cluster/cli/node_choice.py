@@ -1,7 +1,5 @@
 """Finds the node that a command is for: in a configuration file, the variables or a directory."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from pathlib import Path

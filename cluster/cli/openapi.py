@@ -1,7 +1,5 @@
 """`timeball openapi`."""
 
-from __future__ import annotations
-
 import click
 import msgspec
 

@@ -1,7 +1,5 @@
 """Keeps a data directory usable by the node's user when root writes to it."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Iterator

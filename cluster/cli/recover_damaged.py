@@ -1,7 +1,5 @@
 """`timeball recover` for a directory, or a server without peers."""
 
-from __future__ import annotations
-
 import logging
 import os
 import shlex

@@ -1,7 +1,5 @@
 """The command `timeball restore`."""
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

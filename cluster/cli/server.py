@@ -1,7 +1,5 @@
 """The commands `timeball server`, `timeball dev` and `timeball recover`; see `exit_codes`."""
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import functools

@@ -1,7 +1,5 @@
 """Network addresses, as the configuration file writes them."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 

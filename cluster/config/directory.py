@@ -3,8 +3,6 @@
 As in `single_node`, the names are those of `timeball init`, so its file can take over the data.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Writes a cluster's members into the text of a configuration file, and keeps the rest."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ This happens after the TOML is parsed, so a variable cannot add keys and needs n
 other `$` is ordinary text, as it was in releases that did not read the environment.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

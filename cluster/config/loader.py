@@ -1,7 +1,5 @@
 """Reads a configuration file into `Settings`, and explains what is wrong with an invalid one."""
 
-from __future__ import annotations
-
 import os
 import tomllib
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Refuses a data directory that a restart or a deploy would delete."""
 
-from __future__ import annotations
-
 import os
 
 from timeball._system import files

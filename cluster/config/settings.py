@@ -1,7 +1,5 @@
 """The validated settings that the rest of a node reads."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 from typing import NamedTuple

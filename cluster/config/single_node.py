@@ -4,8 +4,6 @@ Nothing in them depends on the machine's name or address, which may change at ea
 are those that `timeball init` uses by default, so its file can take over the data directory.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket

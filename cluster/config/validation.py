@@ -1,7 +1,5 @@
 """Checks what the schema cannot express: the relations between settings, origins and hosts."""
 
-from __future__ import annotations
-
 import codecs
 import re
 from collections.abc import Iterable, Iterator

@@ -9,8 +9,6 @@ collector to visit. Readers pull at their own rate and are not registered. One t
 the log finds that its position has been dropped.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_right
 from collections import deque

@@ -6,8 +6,6 @@ once. A view that fails is dropped and rebuilt instead, and the failure is logge
 in the attention list.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterator

@@ -6,8 +6,6 @@ exact to the millisecond. The dispatcher checks the clock daily, because only `s
 steps it. The archive is in memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

@@ -3,8 +3,6 @@
 A leader lists a worker, and holds its declarations, only as long as the worker repeats them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -8,8 +8,6 @@ except on macOS. The nodes read a pipe, the *lifeline*, which `timeball dev` and
 open, and stop at its end. So a worker can still report the jobs that it finishes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno
@@ -505,7 +503,7 @@ class LocalCluster:
             async with self._session.get(url) as response:
                 body = await response.read()
                 return body if response.status == 200 else None
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return None
 
 

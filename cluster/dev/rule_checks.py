@@ -5,8 +5,6 @@ that follow from the state, or while work is waiting or a schedule is unhealthy.
 checked every second for `_CLOSELY_S`, and then after each further eighth of its duration.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -4,8 +4,6 @@ It replaces `timeball.cluster.raft.consensus` with one member that leads from th
 disk, peers or elections.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

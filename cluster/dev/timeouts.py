@@ -1,13 +1,8 @@
 """Time limits whose error says what was awaited. That of `asyncio.timeout` has no message."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 class WaitTimedOut(TimeoutError):
@@ -33,7 +28,7 @@ async def waiting_for(what: str | Callable[[], str], timeout_s: float) -> AsyncI
         raise timed_out from error
 
 
-async def in_time(what: str, awaitable: Awaitable[T], timeout_s: float) -> T:
+async def in_time[T](what: str, awaitable: Awaitable[T], timeout_s: float) -> T:
     """Await a result. Raises `WaitTimedOut`, naming `what`, after `timeout_s`."""
     async with waiting_for(what, timeout_s):
         return await awaitable

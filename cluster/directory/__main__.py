@@ -4,8 +4,6 @@ It is started in the directory, and uses only relative paths. So if that is dele
 cannot write into a new one of the same name.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

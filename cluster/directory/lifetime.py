@@ -1,7 +1,5 @@
 """Decides when a directory's node ends: after its last user, for a successor, or on SIGTERM."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -1,7 +1,5 @@
 """The log of a directory's node: two files of a bounded size."""
 
-from __future__ import annotations
-
 import faulthandler
 import logging
 import os

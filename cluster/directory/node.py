@@ -1,7 +1,5 @@
 """Runs the ordinary node in a directory: on a local socket, without peers, and with small sizes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

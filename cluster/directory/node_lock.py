@@ -1,7 +1,5 @@
 """`NODE_LOCK`, which a directory's node holds, or a command that replaces its data."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

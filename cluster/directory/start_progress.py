@@ -1,7 +1,5 @@
 """Shows the callers of a directory that a slow start makes progress, so that they go on waiting."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

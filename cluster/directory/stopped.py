@@ -1,7 +1,5 @@
 """What commands do to the data of a directory or a single server, while its node is not running."""
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

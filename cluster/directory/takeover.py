@@ -1,7 +1,5 @@
 """Makes this process the only node of the current directory."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

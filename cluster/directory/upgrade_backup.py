@@ -1,7 +1,5 @@
 """Backs a directory up before its feature level rises, which no earlier release can undo."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import aclosing, closing, suppress
 

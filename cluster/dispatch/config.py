@@ -1,7 +1,5 @@
 """Limits and timing parameters of dispatch."""
 
-from __future__ import annotations
-
 import msgspec
 
 from timeball.cluster.state.schema.bounds import MAX_DURATION_MS, MAX_LOOKAHEAD_MS

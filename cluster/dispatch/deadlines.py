@@ -4,8 +4,6 @@ It reads the state's index, so a new leader has nothing to rebuild. One batch is
 time, because its executions stay in the index until it is applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import chain, islice
 

@@ -9,8 +9,6 @@ When the wait is over and no current worker has other code, the execution goes t
 decline is then refused, so the worker runs it and the attempt fails.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Dispatch reads no clock directly. Timers and clocks are injected, so the simulat
 own.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

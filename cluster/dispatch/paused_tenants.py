@@ -6,8 +6,6 @@ the due jobs has the scheduler place that tenant's again. Until then the state r
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice
 

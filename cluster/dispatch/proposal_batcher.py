@@ -6,17 +6,13 @@ timestamp), so proposing one twice is harmless.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from timeball.cluster.dispatch.interfaces import Context
-
-T = TypeVar("T")
 
 BYTES_PER_ITEM: Final = 32
 """Log bytes per unit of weight. Larger items weigh more."""
@@ -30,7 +26,7 @@ def _at_any_time() -> int:
     return 0
 
 
-class ProposalBatcher(Generic[T]):
+class ProposalBatcher[T]:
     """Items of one kind on their way into the log, at most one per record.
 
     - `build` turns a batch of items into one operation.

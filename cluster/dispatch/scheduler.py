@@ -18,12 +18,10 @@ or await.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from timeball.cluster.dispatch.claims.early_claims import EarlyClaims
 from timeball.cluster.dispatch.claims.lease_ahead import SchedulerHooks
@@ -51,7 +49,7 @@ from timeball.cluster.state.schema.bounds import MAX_LOOKAHEAD_MS
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.wheel import Timer, TimingWheel
 
-Item: TypeAlias = Execution | Job
+type Item = Execution | Job
 
 _SCHEDULED: Final = ExecutionState.SCHEDULED
 _LEASED: Final = ExecutionState.LEASED

@@ -7,8 +7,6 @@ flight is left to that claim's result.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from timeball.cluster.dispatch.interfaces import Context

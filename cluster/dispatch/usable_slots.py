@@ -4,8 +4,6 @@ The limits are applied to counts, so the result needs no claim and does not depe
 length. The jobs of a lane are taken to cost the same as its head.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import cached_property

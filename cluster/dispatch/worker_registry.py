@@ -10,8 +10,6 @@ about what the workers can run looks at one entry of each group, whatever the si
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Container, Sequence
 from typing import Final

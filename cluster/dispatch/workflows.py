@@ -1,7 +1,5 @@
 """Proposes what workflows need from the leader: starts of scheduled runs, and further entries."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

@@ -7,8 +7,6 @@ the report. Tasks that share a number only cost a few more requests.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 from zlib import crc32

@@ -3,8 +3,6 @@
 A node that falls behind and a benchmark that misses its rate both explain it with these rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -39,7 +37,7 @@ def read_cpu_time(pid: int, total_s: float) -> CpuTime:
     # An event loop runs in the main thread, and `schedstat` has that thread's wait for a CPU.
     try:
         running_ns, waiting_ns, _ = map(int, Path(f"/proc/{pid}/schedstat").read_bytes().split())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         running_ns = waiting_ns = 0
     return CpuTime(running_ns / 1e9 or total_s, waiting_ns / 1e9)
 

@@ -5,14 +5,12 @@ worker or wait in one lane, so the work does not grow with a backlog. Only the f
 long list are examined, and the result then says so.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import cached_property
 from itertools import islice
 from operator import itemgetter
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from timeball.client.messages import Severity, clip, outage_warning
 from timeball.cluster.dispatch.claims.lanes import Lane, Needs
@@ -28,8 +26,6 @@ from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.named_limits import Uses, for_tenant
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, PAUSED, QueueSettings
-
-T = TypeVar("T")
 
 STALLED_MS = 60_000
 """Workers that have started a job within this time are only busy."""
@@ -215,7 +211,7 @@ class Diagnosis:
             return None
         return self._of_mismatch(queue, mismatch, NOTICEABLE_MS)
 
-    def _first(self, queue: str, entries: Collection[T], lists: int = 1) -> list[T]:
+    def _first[T](self, queue: str, entries: Collection[T], lists: int = 1) -> list[T]:
         """Return the entries to examine of one of several `lists` that share `MAX_EXAMINED`."""
         first = list(islice(entries, max(MAX_EXAMINED // lists, 1)))
         if len(first) < len(entries):

@@ -5,8 +5,6 @@ attention list and notifications. Keys and backups are judged from the replicate
 restart or a new leader neither clears nor repeats a warning.
 """
 
-from __future__ import annotations
-
 import heapq
 import logging
 import time

@@ -1,7 +1,5 @@
 """Says when idempotency keys fill the memory budget, for the attention list and for refusals."""
 
-from __future__ import annotations
-
 from timeball.cluster.maintenance.log_time import format_duration
 from timeball.cluster.runtime.advice import advice
 from timeball.cluster.state.machine import StateMachine

@@ -4,8 +4,6 @@ Consensus stores the members. The configuration file only says who they were at 
 this node listens.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -215,8 +213,7 @@ class JoinMarker:
 
     def found(self) -> list[Path]:
         """Return the files that exist and can be seen."""
-        # Before Python 3.14, `Path.is_file` raises below a directory that this user may not enter.
-        return [path for path in self._paths if os.path.isfile(path)]
+        return [path for path in self._paths if path.is_file()]
 
     def update(self, nodes: Iterable[NodeSettings]) -> None:
         """Write the files where that is possible, or delete them once the node is alone again."""

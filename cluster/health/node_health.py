@@ -8,8 +8,6 @@ can forward requests to whom. That has three effects:
 - A leader that some nodes do not reach hands over to a voter that more of them do reach.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Notices that a node keeps falling behind, and reports it as a problem with its causes."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from statistics import fmean

@@ -4,8 +4,6 @@ The peer has named its data directory's random id over the authenticated Raft co
 id must come back from its address. A probe carries no API key, because the address may be anyone's.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus

@@ -5,8 +5,6 @@ and its severity come from `diagnosis`. Only the leader knows the workers, so an
 waiting run late, and cannot say why.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Reads all recurring jobs without delaying the node's other work."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Final, Self

@@ -1,7 +1,5 @@
 """Notices that nodes stall: elections repeat, or the syncs of a journal keep taking long."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 

@@ -4,8 +4,6 @@ Every open web UI polls that list. Requests therefore share one survey, and that
 is used again for a while. A survey that takes too long continues with the next request.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field

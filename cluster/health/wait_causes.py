@@ -4,8 +4,6 @@
 metrics only render what it finds. The alert rules take severities and remedies from the metrics.
 """
 
-from __future__ import annotations
-
 import enum
 
 from timeball.client.messages import Severity

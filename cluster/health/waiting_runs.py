@@ -4,8 +4,6 @@ If the message never comes, such runs never end, so "let jobs finish" would be n
 wait may also be intended. They are therefore reported only when a limit is near.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from itertools import islice

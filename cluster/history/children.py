@@ -4,8 +4,6 @@ A child whose failure its parent has handled must not run again: the parent has 
 and has perhaps undone its other steps. The children of a parent that has ended go on.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
 

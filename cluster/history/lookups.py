@@ -5,10 +5,7 @@ So a record that is missing from memory is in the archive. Memory is checked aga
 because a replay moves a dead letter the other way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Sequence
-from typing import TypeVar
 
 from timeball.client import messages
 from timeball.client.errors import NotFound, Unavailable
@@ -19,8 +16,6 @@ from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.wire.ids import job_id_in
-
-T = TypeVar("T")
 
 
 def history_status(call: ScopedCall, problem: str = "", from_ms: int = 0) -> messages.HistoryStatus:
@@ -40,7 +35,7 @@ def history_status(call: ScopedCall, problem: str = "", from_ms: int = 0) -> mes
     return messages.HistoryStatus(state=status.state, detail=status.detail)
 
 
-async def required(read: Awaitable[T]) -> T:
+async def required[T](read: Awaitable[T]) -> T:
     """Await a read that memory cannot replace. If it fails, the client tries another node."""
     try:
         return await read

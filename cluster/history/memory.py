@@ -6,8 +6,6 @@ run once the slice is used up. The state may change at each such call. A walk of
 ends its page early: a page may be short or empty, and still have a position to go on from.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from itertools import compress, islice

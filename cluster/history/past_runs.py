@@ -5,8 +5,6 @@ that were missed, or that an edit has added to the schedule. So a range proves t
 only if it and the ranges that overlap it account for all of the schedule's times in their period.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple

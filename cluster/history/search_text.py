@@ -5,8 +5,6 @@ task:charge  state:dead                  a filter
 1042  "connection refused"               an id, a value, a name, or words of an error
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import suppress

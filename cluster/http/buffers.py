@@ -13,8 +13,6 @@ The group of a buffer is its client's address, and a connection that has already
 response goes first. A client has stalled while its transfer does not advance by 64 KiB.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

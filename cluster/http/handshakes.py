@@ -4,8 +4,6 @@ The reply to a client's first message takes most of a handshake's time: a key ex
 signature, from 0.3 to 5 ms. OpenSSL computes them without the interpreter's lock.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -7,8 +7,6 @@ never interprets new syntax. A head is cached without its API key, which is read
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -2,8 +2,6 @@
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import ipaddress
 from http import HTTPStatus
 from typing import Final

@@ -2,8 +2,6 @@
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable
 from http import HTTPStatus
 from typing import Final, Literal
@@ -83,7 +81,7 @@ class Stream:
     only `StreamBroken`. `stalled` is called if the client stops reading.
     """
 
-    def __init__(self, parts: AsyncGenerator[bytes, None], stalled: Callable[[], None]) -> None:
+    def __init__(self, parts: AsyncGenerator[bytes], stalled: Callable[[], None]) -> None:
         self.parts = parts
         self.stalled = stalled
 

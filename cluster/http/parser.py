@@ -5,8 +5,6 @@ A rejected request is queued like any other, so that its error response is sent 
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import functools
 import logging
 import re

@@ -4,8 +4,6 @@ Dead letters leave memory because the archive has them. While the leader's archi
 or incomplete, memory therefore keeps them all, and its budget refuses new jobs in the end.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -9,8 +9,6 @@ keeps its label for as long as it exists, so a counter never jumps because label
 At most `LABELLED_TASKS` pairs of queue and task have their own labels, and the rest share one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping

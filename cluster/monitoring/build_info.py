@@ -1,7 +1,5 @@
 """What this process runs: the version, the compiled or interpreted core, and the allocator."""
 
-from __future__ import annotations
-
 import functools
 import os
 

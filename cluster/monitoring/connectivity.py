@@ -5,8 +5,6 @@ An outage is logged once, however long it lasts. Something that keeps failing an
 logged at most once every `QUIET_S`, with the number of outages that were left out.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 `make format` writes the help texts into docs/reference/metrics.md.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate

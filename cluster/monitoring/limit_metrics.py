@@ -1,7 +1,5 @@
 """Metrics by named limit. Labels are bounded: no key is one, and only the first limits are."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Final

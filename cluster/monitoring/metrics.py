@@ -4,15 +4,12 @@ Most values are read at scrape time, which costs the hot path nothing. Only dist
 observed as they happen. The former are in `node_metrics`, `queue_metrics` and `schedule_metrics`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict
 from functools import partial
-from typing import ParamSpec
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 from prometheus_client.core import Metric
@@ -42,7 +39,6 @@ from timeball.cluster.state.model.events import TaskTransitions, Transitions
 
 _log = logging.getLogger(__name__)
 
-P = ParamSpec("P")
 
 LAG_BUCKETS_S = (
     *(0.0005, 0.001, 0.0015, 0.002, 0.0025, 0.003, 0.0035, 0.004, 0.0045, 0.005),
@@ -144,7 +140,9 @@ class Metrics:
         self._totals = _TotalsCollector(services.state, services.replica)
         self.registry.register(self._totals)
 
-    def add(self, read: Callable[P, Iterable[Metric]], *parts: P.args, **named: P.kwargs) -> None:
+    def add[**P](
+        self, read: Callable[P, Iterable[Metric]], *parts: P.args, **named: P.kwargs
+    ) -> None:
         """Include in each scrape the families that `read(*parts)` yields."""
         self.registry.register(Families(partial(read, *parts, **named)))
 

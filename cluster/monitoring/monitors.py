@@ -7,8 +7,6 @@ Due times follow the wall clock, so a step matters on the leader, and on a follo
 Its monitor corrects nothing: it only reports the step so that an alert can fire.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The metrics that are read from the parts of a node at scrape time, one function for each part."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 Labels are bounded: queues beyond the first `LABELLED_QUEUES`, by name, are added up under one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator

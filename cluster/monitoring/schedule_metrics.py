@@ -1,7 +1,5 @@
 """The leader's metrics of the health of recurring jobs, with bounded labels and work."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator

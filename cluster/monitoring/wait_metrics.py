@@ -1,7 +1,5 @@
 """Metrics of why jobs wait, which only the leader has."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 

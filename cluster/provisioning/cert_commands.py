@@ -3,8 +3,6 @@
 The commands work on the files that `[tls]` names, and never contact a node.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`timeball config check`: validate a configuration file without starting a node."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -99,8 +97,7 @@ def _check_node(settings: Settings, name: str) -> None:
     require_persistent_disk(settings, name)
     directory = settings.data_dir(name)
     # A node creates its directory, so the nearest existing one decides.
-    # Before Python 3.14, `Path.exists` raises below a directory that this user may not enter.
-    existing = next(filter(os.path.exists, (directory, *directory.parents)))
+    existing = next(filter(Path.exists, (directory, *directory.parents)))
     if not existing.is_dir():
         raise ConfigError(settings.path, "process.data_dir", f"{existing} is not a directory")
     if not os.access(existing, os.W_OK | os.X_OK):

@@ -1,7 +1,5 @@
 """`timeball init`: writes the files of a new cluster with TLS and API keys."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

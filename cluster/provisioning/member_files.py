@@ -4,8 +4,6 @@ Those commands belong to the client, which must not import the server. They reac
 through the hidden command `timeball config set-members` (decision 0007).
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What the commands of this package share: options, error handling, and the protection of keys."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import os

@@ -6,8 +6,6 @@ in *slots*: an operation takes one slot per numbered item, and at least one.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.raft.config import MAX_ENTRY_WEIGHT, CommitSettings

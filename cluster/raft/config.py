@@ -1,7 +1,5 @@
 """Tuning parameters of consensus and group commit. Times are in seconds, sizes in bytes."""
 
-from __future__ import annotations
-
 import msgspec
 
 from timeball.cluster.raft.errors import NO_SPACE_TO_LEAD

@@ -1,7 +1,5 @@
 """Assembles one Raft member from its storage, engine, network, timer and observers."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -22,8 +22,6 @@ ConsensusError
     └── Removed         the node was removed from its cluster; it must not start
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

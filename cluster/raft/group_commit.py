@@ -25,12 +25,10 @@ that the operation was not applied and never will be.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from timeball.cluster.raft.backpressure import DrainRate, EntrySizer
 from timeball.cluster.raft.config import MAX_ENTRY_WEIGHT, CommitSettings
@@ -49,10 +47,10 @@ from timeball.cluster.raft.pacing import Pacing
 from timeball.cluster.raft.proposal_queue import Proposal, ProposalQueue, WrittenEntry
 from timeball.cluster.runtime.inline_future import reraise
 
-ResultFuture: TypeAlias = "asyncio.Future[object]"
-Source: TypeAlias = Callable[[int, int], Iterable[tuple[Any, int, Proposer]]]
-Encode: TypeAlias = Callable[[int, Sequence[Any]], bytes]
-Objection: TypeAlias = Callable[[Any], ConsensusError | None]
+type ResultFuture = asyncio.Future[object]
+type Source = Callable[[int, int], Iterable[tuple[Any, int, Proposer]]]
+type Encode = Callable[[int, Sequence[Any]], bytes]
+type Objection = Callable[[Any], ConsensusError | None]
 
 _NEW_SHARE = 0.25
 _IN_PROGRESS_SHARE = 0.5

@@ -7,8 +7,6 @@ by the very next read, before any timer or message could report the step.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -5,8 +5,6 @@ new leader writes, are internal. They never reach the state machine, so the inde
 `apply` increase but have gaps.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from typing import Literal, Protocol

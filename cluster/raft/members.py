@@ -7,8 +7,6 @@ A cluster that never changes stores no members. Its id is derived from the first
 once, and then read from the disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import cached_property
 

@@ -20,8 +20,6 @@ arrivals that number varies, so only the table applies.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 _NOW: Final = float("-inf")

@@ -1,7 +1,5 @@
 """The remedies that differ between a cluster and a directory, which has one node and no servers."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 from typing import NamedTuple

@@ -23,8 +23,6 @@ A full XFS creates not even an empty file. So the lock file holds spare space, w
 for a moment if its record does not fit.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import logging
@@ -36,12 +34,11 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from timeball._system import files, local_sockets, locks
 
 _log = logging.getLogger(__name__)
-_T = TypeVar("_T")
 
 LIST_EVERY_S = 2.0
 """How often the holder lists the directory."""
@@ -142,7 +139,7 @@ class DataLock:
                 (self._directory / self._own.name).stat()
                 return
 
-    def create_file(self, create: Callable[[], _T]) -> _T:
+    def create_file[T](self, create: Callable[[], T]) -> T:
         """Call a function that creates an empty file. On a full disk, it gets the spare space."""
         try:
             return create()

@@ -2,8 +2,6 @@
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

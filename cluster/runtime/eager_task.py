@@ -1,19 +1,15 @@
 """Runs a coroutine immediately, in the caller's loop iteration.
 
-An asyncio Task takes its first step in the next iteration and costs more. Python 3.12 has eager
-tasks; this does the same on 3.11.
+An asyncio Task costs more, even an eager one (decision 0011).
 """
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
-T = TypeVar("T")
 _ENDED: Final[Any] = object()
 
 
@@ -59,7 +55,7 @@ class EagerTask:
                 awaited = self._coroutine.throw(asyncio.CancelledError())
             else:
                 awaited = next(self._steps, _ENDED)  # a StopIteration takes much longer
-        except (StopIteration, asyncio.CancelledError):
+        except StopIteration, asyncio.CancelledError:
             awaited = _ENDED
         except BaseException:
             self._ended()
@@ -82,7 +78,7 @@ class EagerTask:
             self._cancelling = False
 
 
-def shielded(future: asyncio.Future[T]) -> asyncio.Future[T]:
+def shielded[T](future: asyncio.Future[T]) -> asyncio.Future[T]:
     """Like `asyncio.shield`, but an exception is not logged if the caller was cancelled."""
     if future.done():
         return future

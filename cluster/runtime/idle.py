@@ -5,8 +5,6 @@ through its `IdlePacer` have no timers. They run together every `REST_S`, and as
 is found busy. Nothing that delivers a job may wait this way.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -6,15 +6,11 @@ within the call that abandons it.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Generator
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from mypy_extensions import trait
-
-T = TypeVar("T")
 
 
 # A compiled class can have only one ordinary base, so mypyc needs this to be a trait.
@@ -29,7 +25,7 @@ class Watcher:
         raise NotImplementedError
 
 
-class InlineFuture(Generic[T]):
+class InlineFuture[T]:
     """Settled once, with a result or an error. Watched or awaited by one waiter."""
 
     __slots__ = ("_done", "_error", "_result", "_watcher")

@@ -1,7 +1,5 @@
 """Closes listening sockets without leaking a connection that has just been accepted."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

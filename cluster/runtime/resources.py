@@ -1,7 +1,5 @@
 """A node's memory and open files: their limits, and how it divides and collects its memory."""
 
-from __future__ import annotations
-
 import gc
 import math
 from collections.abc import Callable, Iterator

@@ -2,8 +2,6 @@
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import asyncio
 
 SLICE_S = 0.002

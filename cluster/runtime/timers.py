@@ -7,8 +7,6 @@ milliseconds are offset from the wall clock's. Each of the two effects adds up t
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

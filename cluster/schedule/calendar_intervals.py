@@ -8,8 +8,6 @@ fires when the gap ends, a repeated time only in its first pass, and a time that
 more than three hours skips does not fire.
 """
 
-from __future__ import annotations
-
 import calendar
 import datetime
 import itertools

@@ -4,8 +4,6 @@ A run comes due whether or not a worker takes it, or the overlap rule then skips
 that counts from the end of each run is estimated as if runs took no time.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace

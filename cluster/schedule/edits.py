@@ -7,8 +7,6 @@ An interval runs at its *anchor* and at each multiple after it. A program may pu
 again at every deploy, with the present as `start`. That must not add or lose a run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from typing import Final

@@ -7,8 +7,6 @@ Exclusions cover what the clock *shows*. A window applies in both passes of a re
 never in a gap, and an excluded day lasts 21 to 26 hours when the clocks change.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from typing import Final, NamedTuple
 

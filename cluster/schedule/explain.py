@@ -3,8 +3,6 @@
 The first few excluded times between two fires are listed too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from itertools import islice, takewhile

@@ -10,8 +10,6 @@ The methods are generators that yield the approximate microseconds of each step,
 can let other work run in between.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
@@ -96,7 +94,7 @@ class Forecast:
                 return
             series = yield from self._series_of(later, recurrence.offset_ms)
             self._add_series(series, task)
-        except (TimetableError, _TooMuchWork):
+        except TimetableError, _TooMuchWork:
             self.omitted += 1
         else:
             self.estimated += recurrence.after_end and series.low < series.high

@@ -4,8 +4,6 @@
 months on the calendar. Without one, it counts elapsed time as `Every` does.
 """
 
-from __future__ import annotations
-
 import itertools
 from bisect import bisect_right
 from collections.abc import Iterator

@@ -13,8 +13,6 @@ found some times reports how far it got instead: catch-up continues in its next 
 shows fewer fires, and a backfill reports how far it can reach.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator, Sequence
 from itertools import groupby, islice

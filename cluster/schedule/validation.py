@@ -1,7 +1,5 @@
 """Validates every field of a timetable against its limits, in time bounded by its size."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.schedule.errors import TimetableError

@@ -5,8 +5,6 @@ and the host's `localtime` are not accepted. Times are whole seconds: `instant` 
 epoch, and `wall` is local time counted as if it were UTC.
 """
 
-from __future__ import annotations
-
 import datetime
 from functools import lru_cache
 from pathlib import Path

@@ -4,8 +4,6 @@ The arguments of a task's call are its `args`. Any other payload is its own argu
 Of a large payload only the small arguments are decoded, because all would stall the node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final

@@ -7,8 +7,6 @@ A collision only makes a search check a group in vain.
 Values are hashed a column at a time, so that few steps run in the interpreter for each one.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence

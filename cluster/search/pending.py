@@ -5,8 +5,6 @@ mostly out of date, when no search has used it for an hour, or when a snapshot r
 An erase drops it too, because a short value could be guessed from its hash.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from collections.abc import Iterable, Iterator

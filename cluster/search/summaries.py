@@ -1,7 +1,5 @@
 """A job's arguments as lists and notifications show them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

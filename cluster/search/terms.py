@@ -9,8 +9,6 @@ An erase uses the same terms, but must also find what a search hides (`reveals`)
 *in doubt*, whatever might match counts, and otherwise only what certainly does.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence

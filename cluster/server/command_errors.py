@@ -1,7 +1,5 @@
 """The warnings of the server's commands, and the errors that end them, each with its exit code."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -8,8 +8,6 @@ halt   consensus has stopped itself: log the reason and exit
 A node that is removed from its cluster stops in the same way, with an exit code of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -12,8 +12,6 @@ A worker that is stopping too, as at a reboot, will be gone after the restart. S
 its reports, and then renews the extension for the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

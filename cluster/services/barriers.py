@@ -1,7 +1,5 @@
 """Which stored values the store's barriers concern; see `api.calls.store_barrier`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 _MAX_PREFIXES = 50_000

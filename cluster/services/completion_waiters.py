@@ -8,8 +8,6 @@ Waking carries no result: the request reads the state again. So it is harmless t
 the base class does when the node stops or loads a snapshot, whose entries it has never seen.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """Which declaration is in effect for a subject, and which version of an app is in charge."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgspec

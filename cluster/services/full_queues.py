@@ -1,7 +1,5 @@
 """Finds whether the jobs of a full queue are on their way, for callers that wait for room."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

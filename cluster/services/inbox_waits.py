@@ -4,8 +4,6 @@ Such a task snoozes and asks again, so the state does not show what it waits for
 learns it from the next attempts.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final, NamedTuple
 

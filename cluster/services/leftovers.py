@@ -4,11 +4,9 @@ No worker has seen the arguments of a job that is due later. So their names are 
 task's declaration, which is that of the active version.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from functools import cache, partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -42,7 +40,7 @@ class Leftovers:
         self.examples: list[Execution] = []
 
 
-ByVersion: TypeAlias = dict[str, dict[str, Leftovers]]
+type ByVersion = dict[str, dict[str, Leftovers]]
 """By version and queue."""
 # A result holds only for its roster, and is dropped when a change of the workers replaces that.
 _scans: WeakKeyDictionary[Roster, tuple[int, dict[str, Leftovers]]] = WeakKeyDictionary()

@@ -4,8 +4,6 @@ An *override* is an operator's change to what code has declared, for a whole lim
 Its `max_concurrency` is -1 if it leaves that alone, because 0 means "no limit".
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable
 

@@ -5,8 +5,6 @@ active relay reports every second, and a count waits for reports that are newer 
 The last report of a relay that has stopped stays, because so do its rows.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ Each worker confirms all its tasks, schedules and queues every 15 s. Checking th
 would cost the product of workers and tasks. One check a second is enough to keep them held.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """What each version of an app still holds, from the pinned runs and the leader's workers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from itertools import chain, islice
 

@@ -1,7 +1,5 @@
 """Renders why the jobs of a queue, or one job, wait, as far as a caller may know."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from timeball.client.messages import WaitReason

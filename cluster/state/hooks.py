@@ -4,17 +4,15 @@ There are no hooks for leasing, finishing or retention. Those make direct calls,
 compiled, and because their order is part of the log's meaning.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any
 
 from timeball.cluster.state.store import Store
 
-Rule: TypeAlias = Callable[[Store, Any], object]
+type Rule = Callable[[Store, Any], object]
 """Applies one operation and returns its result. It never raises."""
-Rules: TypeAlias = Mapping[type, Rule]
+type Rules = Mapping[type, Rule]
 
 
 @dataclass(frozen=True)

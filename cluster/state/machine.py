@@ -15,8 +15,6 @@ others', and it could grant a lease twice or lose a job without anyone noticing.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial

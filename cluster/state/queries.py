@@ -7,12 +7,10 @@ short or empty and still have a next page.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, groupby, islice
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from mypy_extensions import mypyc_attr
 
@@ -40,8 +38,6 @@ from timeball.cluster.state.store import Store
 MAX_SCANNED = 10_000
 """The maximum number of records that one call scans, whether or not they match."""
 
-R = TypeVar("R")
-C = TypeVar("C")
 QueuePredicate = Callable[[str], bool]
 """Whether the caller may see a queue. Records of other queues are skipped."""
 
@@ -53,7 +49,7 @@ def is_visible(job: Job, visible: QueuePredicate) -> bool:
     return visible(job.queue) and (workflow is None or all(map(visible, workflow.queues)))
 
 
-class Page(Generic[R, C]):
+class Page[R, C]:
     """A page of records and the cursor of the next page; `next_after` is None at the end."""
 
     def __init__(self, items: list[R], next_after: C | None) -> None:
@@ -465,7 +461,7 @@ def _executions_among(records: Iterable[object]) -> Iterator[Execution]:
             yield record
 
 
-def _page(found: Iterable[tuple[R, C, bool]], limit: int) -> Page[R, C]:
+def _page[R, C](found: Iterable[tuple[R, C, bool]], limit: int) -> Page[R, C]:
     assert limit >= 1
     items: list[R] = []
     cursor: C | None = None

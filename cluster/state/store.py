@@ -5,8 +5,6 @@ The rules that change them are in `apply`, `archived` and `features`.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from functools import lru_cache
 from typing import Final

@@ -1,10 +1,8 @@
 """A cluster's own certificate authority (CA): creating it, and issuing node certificates.
 
 Keys are ECDSA P-256. The certificates have the extensions that strict verifiers require, such as
-Python 3.13's default context: key identifiers, key usage, and critical basic constraints.
+Python's default context: key identifiers, key usage, and critical basic constraints.
 """
-
-from __future__ import annotations
 
 import secrets
 from collections.abc import Iterable
@@ -131,7 +129,7 @@ def is_issued_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
     """Return whether `ca` signed `certificate`."""
     try:
         certificate.verify_directly_issued_by(ca)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
         return False
     return True
 

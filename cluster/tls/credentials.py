@@ -4,8 +4,6 @@ The proof is a TLS handshake of the node with itself, in memory. It finds what p
 would reject later, when the cause would be much harder to see.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 from datetime import UTC, datetime

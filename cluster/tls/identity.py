@@ -6,8 +6,6 @@ a URI belongs to a node if it lists the host of the node's Raft address. Wildcar
 because they would let one node impersonate the others.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Sequence
 from urllib.parse import quote

@@ -5,8 +5,6 @@ Kubernetes does. New files take effect only if they pass every check together. U
 previous contexts stay in use. Established connections are not affected by a reload.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

@@ -1,7 +1,5 @@
 """Reads and writes PEM files, with errors that name the file and the remedy."""
 
-from __future__ import annotations
-
 import os
 import stat
 import tempfile

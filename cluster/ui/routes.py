@@ -5,8 +5,6 @@ and a browser never combines the files of two releases, even behind a load balan
 relative, so that a proxy may add a path prefix.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 from collections.abc import Mapping

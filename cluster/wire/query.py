@@ -3,8 +3,6 @@
 Each parser raises InvalidRequest, naming the parameter. A cursor is opaque to clients.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import re

@@ -2,8 +2,6 @@
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import functools
 import re
 from datetime import UTC, datetime, timedelta

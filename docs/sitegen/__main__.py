@@ -4,8 +4,6 @@ The pages in docs/ are written to be read in the repository. Their copies get th
 references, and the changes that Python-Markdown needs. The navigation follows the indexes.
 """
 
-from __future__ import annotations
-
 import json
 import posixpath
 import re

@@ -1,7 +1,5 @@
 """Writes the command-line reference as Markdown, from the commands' help."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Reads definitions from the source, which has what objects lack: field docstrings, type stubs."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import inspect

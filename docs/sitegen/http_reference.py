@@ -1,7 +1,5 @@
 """Writes the reference of endpoints and messages as Markdown, from the OpenAPI document."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

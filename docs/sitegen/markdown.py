@@ -1,7 +1,5 @@
 """Formats Markdown for the site."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Makes the site's navigation from the manual's indexes. Each kind of reader gets a tab."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """What the Python reference shows, on which page, and which internal names it leaves out."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 CLIENT = "timeball.client"

@@ -1,7 +1,5 @@
 """Writes the Python reference as Markdown, from signatures and docstrings."""
 
-from __future__ import annotations
-
 import ast
 import copy
 import importlib
@@ -213,7 +211,7 @@ class Reference:
         arguments = function.node.args
         positional = arguments.posonlyargs + arguments.args
         defaults = [None] * (len(positional) - len(arguments.defaults)) + arguments.defaults
-        shown = list(map(show_argument, positional, defaults))
+        shown = list(map(show_argument, positional, defaults, strict=True))
         if arguments.posonlyargs:
             shown.insert(len(arguments.posonlyargs), "/")
         keywords = [

@@ -4,8 +4,6 @@ The tables are committed, because people read the manual in the repository too. 
 first table under its heading, and the text around it is edited by hand.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import defaultdict

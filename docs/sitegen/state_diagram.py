@@ -1,7 +1,5 @@
 """Prints the diagram of execution states, from the transition table."""
 
-from __future__ import annotations
-
 import sys
 
 from timeball.cluster.state.model.transitions import TRANSITIONS

@@ -1,7 +1,5 @@
 """Turns a Mermaid state diagram into a table of its transitions."""
 
-from __future__ import annotations
-
 import re
 
 from sitegen.markdown import table

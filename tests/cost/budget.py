@@ -3,8 +3,6 @@
 `make cost` runs this, and `make record-cost` with `--record`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -3,8 +3,6 @@
 Its cost includes that of the raw load generators.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

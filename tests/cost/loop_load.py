@@ -1,7 +1,5 @@
 """Runs a durable task that calls its children in turn. It counts both the worker and a leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from unittest.mock import patch

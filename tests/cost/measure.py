@@ -4,8 +4,6 @@ The cost is CPU time in nanoseconds, for use with a profiler. `budget.py` runs t
 to get instructions instead. Time is virtual, so a load does the same work on every machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """Reads the results of one batch in a loop. It counts both the client and a leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

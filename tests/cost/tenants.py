@@ -3,8 +3,6 @@
 `make cost-of-tenants` runs this. It runs itself under valgrind, like `budget.py` does `measure.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -4,8 +4,6 @@ A real leader would cost more than the worker, so prepared responses stand in fo
 only the sockets: the client still writes and parses HTTP.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections import deque

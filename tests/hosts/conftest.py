@@ -1,7 +1,5 @@
 """The network and the workstation that the tests on real hosts share."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """The Dockerfile builds, and the guides' commands for Docker Compose work with its image."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Every command block of the runbook works, in order, over SSH and under systemd."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Two services and a timer share a directory, with the guide's lines for systemd."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """What systemd does with the shipped units: readiness, restarts, a reboot and backups."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

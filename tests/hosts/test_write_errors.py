@@ -1,7 +1,5 @@
 """A real ext4 refuses writes for a moment, and its machine loses power some time later."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -3,8 +3,6 @@
 The server's binaries come from a package of the dev extra.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

@@ -4,8 +4,6 @@ The product catches many exceptions and turns them into a response or a halt, so
 may never show the cause. The patched function therefore reports such errors itself.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import sys

@@ -5,8 +5,6 @@ loaded, so it replaces the code of the mutated function. That misses a patch whi
 so the runner tries a mutant that survives here again in a new process.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import resource

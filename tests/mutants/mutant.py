@@ -1,7 +1,5 @@
 """Defines `Mutant`: a safety rule, and the patch that removes it from the source."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Sequence

@@ -11,8 +11,6 @@ which means that the patch is broken. Exits with 1 unless all mutants are caught
 one failure is enough.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import queue
@@ -162,7 +160,7 @@ class Copy:
         try:
             self._forks.send((set(node_ids), place, limit_s))
             return self._run_of(*self._forks.recv())
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             return self._run_of(2, self._log.read_text("utf-8"))
 
     def _run_of(self, code: int | None, output: str) -> Run:
@@ -253,8 +251,6 @@ def judge_all(
         if any(run.code not in (0, NO_TESTS) for run in runs):
             output = "\n".join(run.output for run in runs)
             raise RuntimeError(f"the tests must pass before a rule is removed:\n{output}")
-        # Parse here, not in the pool: in Python 3.11 `ast.parse` shares its depth counter between
-        # threads, and raises SystemError when two of them run it at once.
         modules = [copies[0].mutated(mutant) for mutant in mutants]
         yield from pool.map(judge, mutants, modules)
 

@@ -3,8 +3,6 @@
 `make mutants` runs all of it; here one mutant of each kind of outcome is enough.
 """
 
-from __future__ import annotations
-
 import ast
 import threading
 from pathlib import Path

@@ -5,8 +5,6 @@ for `RAISED`. The test runners keep their versions from constraints.txt, and pip
 fit.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path
@@ -15,8 +13,6 @@ ROOT = Path(__file__).resolve().parents[2]
 RAISED = {
     "cryptography": "45.0.1",
     "opentelemetry-api": "1.28",
-    "pydantic": "2.12.2",
-    "pydantic-core": "2.41.4",
     "tzdata": "2026.6",
 }
 """The lowest versions that the agent frameworks and the tests accept."""

@@ -3,8 +3,6 @@
 mypyc changes the meaning of some constructs (docs/internals/compiled-core.md).
 """
 
-from __future__ import annotations
-
 import ast
 import gc
 import importlib

@@ -1,7 +1,5 @@
 """The default distribution builds without a compiler, and works in a clean environment."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -65,7 +63,6 @@ def installed(built: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
         tmp_path_factory.mktemp("clean"),
         f"{built}[django,langgraph,openai-agents,otel,pydantic-ai,sentry,server]",
         *("pytest", "psycopg[binary]", "sqlalchemy[asyncio]"),  # for the plugin and the adapters
-        "django-tasks",  # the pinned Django is 5.2, also where the extra expects Django 6
     )
 
 
@@ -119,23 +116,22 @@ def test_dependencies_of_a_node_need_no_compiler(machine: str, tmp_path: Path) -
 
 
 @pytest.mark.parametrize(
-    ("system", "python"),
+    "system",
     [
-        ("x86_64-apple-darwin", "3.11"),
-        ("x86_64-apple-darwin", "3.14"),
-        ("aarch64-apple-darwin", "3.14"),
-        ("x86_64-pc-windows-msvc", "3.14"),
-        ("x86_64-manylinux_2_28", "3.15"),
+        "x86_64-apple-darwin",
+        "aarch64-apple-darwin",
+        "x86_64-pc-windows-msvc",
+        "x86_64-manylinux_2_28",
     ],
 )
-def test_make_test_and_make_bench_find_wheels(system: str, python: str, tmp_path: Path) -> None:
+def test_make_test_and_make_bench_find_wheels(system: str, tmp_path: Path) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     needed = [*project["dependencies"], "uv", "mypy[mypyc]"]
     for extra in ("django", "otel", "plot", "pydantic", "sentry", "server", "store", "test"):
         needed += project["optional-dependencies"][extra]
     built = (x for x in needed if not x.startswith(("pysyncobj", "timeball")))
     (tmp_path / "make.in").write_text("\n".join(built))
-    wheels = ("--only-binary", ":all:", "--python-platform", system, "--python-version", python)
+    wheels = ("--only-binary", ":all:", "--python-platform", system)
     pinned = ("--constraint", ROOT / "constraints.txt")
     done = run(UV, "pip", "compile", *wheels, *pinned, "make.in", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
@@ -156,9 +152,8 @@ def pins_in(text: str) -> set[tuple[str, str]]:
     return {(canonicalize_name(name), version) for name, version in pins}
 
 
-@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14", "3.15"])
-def test_constraints_pin_every_dependency_on_each_supported_python(python: str) -> None:
-    options = ("--extra", "dev", "--constraint", "constraints.txt", "--python-version", python)
+def test_constraints_pin_every_dependency() -> None:
+    options = ("--extra", "dev", "--constraint", "constraints.txt")
     done = run(UV, "pip", "compile", *options, "pyproject.toml", cwd=ROOT)
     assert pins_in(done.stdout), done.stderr
     assert pins_in(done.stdout) - pins_in((ROOT / "constraints.txt").read_text()) == set()

@@ -1,7 +1,5 @@
 """The documents are accurate: every route, problem, test and link that they name exists."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path
@@ -50,7 +48,8 @@ def test_every_test_that_a_document_names_exists() -> None:
     assert [
         f"{path}::{name}"
         for path, name in named
-        if not (ROOT / path).exists() or f"def {name}(" not in (ROOT / path).read_text("utf-8")
+        if not (ROOT / path).exists()
+        or not re.search(rf"def {name}\b", (ROOT / path).read_text("utf-8"))
     ] == []
 
 
@@ -61,7 +60,8 @@ def test_every_file_and_function_in_the_map_of_one_job_exists() -> None:
     assert [
         f"{path}: {name}"
         for path, name in rows
-        if not (ROOT / path).exists() or f"def {name}(" not in (ROOT / path).read_text("utf-8")
+        if not (ROOT / path).exists()
+        or not re.search(rf"def {name}\b", (ROOT / path).read_text("utf-8"))
     ] == []
 
 

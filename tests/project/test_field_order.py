@@ -1,7 +1,5 @@
 """Code that unpacks a struct by position agrees with the struct's field order."""
 
-from __future__ import annotations
-
 import msgspec
 
 from support.workflows.state_driver import Driver

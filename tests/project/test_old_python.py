@@ -37,7 +37,7 @@ def test_make_names_the_cause_and_the_remedy(clone):
     done = make(clone, ".venv/bin/python")
     assert done.returncode != 0
     assert ".venv was made by Python 3.9" in done.stdout
-    assert "make PYTHON=python3.14" in done.stderr
+    assert "make PYTHON=python3.15" in done.stderr
     assert (clone / ".venv/installed").exists()
 
 
@@ -54,5 +54,5 @@ def test_pip_install_names_the_cause_and_the_remedy():
     program = f"import runpy; setup = runpy.run_path('setup.py')\n{AS_OLD}setup['main']()"
     command = [sys.executable, "-P", "-c", program]  # or our wheel/ hides that of setuptools
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
-    assert "has Python 3.9.6, but Timeball needs 3.11" in done.stderr
+    assert "has Python 3.9.6, but Timeball needs 3.15" in done.stderr
     assert "-m venv --clear .venv" in done.stderr

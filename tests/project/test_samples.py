@@ -33,7 +33,7 @@ def test_samples_have_their_imports(page, tmp_path):
         if action == "save":
             samples.save({name: text}, tmp_path / str(number))
     command = [sys.executable, "-m", "ruff", "check", "--isolated", "--select=F821"]
-    subprocess.run([*command, "--target-version=py311", "."], cwd=tmp_path, check=True)
+    subprocess.run([*command, "--target-version=py315", "."], cwd=tmp_path, check=True)
 
 
 @pytest.mark.slow

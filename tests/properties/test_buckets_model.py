@@ -1,7 +1,5 @@
 """Time buckets against a plain mapping of start to list."""
 
-from __future__ import annotations
-
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule

@@ -69,7 +69,7 @@ class Example:
     async def enqueue(self, make_value):
         try:
             job = await self.task.submit(self.client, make_value())
-        except (TypeError, ValueError, InvalidRequest):
+        except TypeError, ValueError, InvalidRequest:
             return None
         return self.stored(job.job_id)
 

@@ -8,8 +8,6 @@ In a build made with TIMEBALL_COMPILE=0, or without a C compiler, both sides are
 tests then compare two processes whose strings hash differently, which must not matter either.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import random

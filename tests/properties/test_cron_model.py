@@ -1,7 +1,5 @@
 """Cron expressions against a naive model that tests each second, and against croniter."""
 
-from __future__ import annotations
-
 import datetime
 from calendar import monthrange
 from itertools import islice

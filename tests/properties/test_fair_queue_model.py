@@ -1,7 +1,5 @@
 """The ready queue against the plain model of its order, with many keys, tasks and claims."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

@@ -1,7 +1,5 @@
 """The block-based FIFO against a list."""
 
-from __future__ import annotations
-
 import weakref
 from itertools import count, islice
 

@@ -1,7 +1,5 @@
 """Identifiers against a dumb model: a regular expression."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -5,8 +5,6 @@ needs no edit here, unless it is an exception that belongs in one of the lists, 
 `support/record_fields.py`.
 """
 
-from __future__ import annotations
-
 import enum
 import itertools
 from collections import Counter, defaultdict, deque
@@ -167,7 +165,7 @@ def keeps_a_change(field, state, records, transfer, skip) -> bool:
                 after = find_fields(transfer(state), skip)[field]
                 if values_of([record], field).keys() <= values_of(after, field).keys():
                     return True
-            except (TypeError, AttributeError, msgspec.ValidationError):
+            except TypeError, AttributeError, msgspec.ValidationError:
                 continue  # a wrong guess of the type
             except (ValueError, LevelTooHigh) as refusal:
                 if refusal.__cause__ is None:  # the value has reached the loader's checks
@@ -318,7 +316,7 @@ def test_packed_row_keeps_every_field(states):
                 try:
                     set_value(record, field, value)
                     _, expected = captured(execution, None)
-                except (TypeError, AttributeError, IndexError, msgspec.ValidationError):
+                except TypeError, AttributeError, IndexError, msgspec.ValidationError:
                     continue  # a wrong guess of the type
                 else:
                     untried.discard(field)

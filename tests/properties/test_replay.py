@@ -26,8 +26,6 @@ Hundreds of executions run at once in one cluster, so that its requests are larg
 seed; a failure is repeated by `problems_of_programs([seed])`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

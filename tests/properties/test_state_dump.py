@@ -4,8 +4,6 @@ Random entries and snapshot chunks are interleaved. The result must equal an uni
 byte for byte, and must load to a state with the same digest.
 """
 
-from __future__ import annotations
-
 import random
 
 import hypothesis.strategies as st

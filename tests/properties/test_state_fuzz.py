@@ -4,8 +4,6 @@ Inputs are random bytes, corrupt entries and well-formed operations with extreme
 halts, the state must still be possible to snapshot, load and use.
 """
 
-from __future__ import annotations
-
 import random
 
 import hypothesis.strategies as st
@@ -202,7 +200,7 @@ def test_corrupted_snapshot_is_rejected_or_loads_as_a_consistent_state(data):
     machine = StateMachine()
     try:
         machine.load([*DUMP[:at], bytes(chunk), *DUMP[at + 1 :]])
-    except (ValueError, LevelTooHigh):
+    except ValueError, LevelTooHigh:
         return
     again = StateMachine()
     again.load(list(machine.dump()))

@@ -5,8 +5,6 @@ result, and both states are compared after each entry. A second replica applies 
 sometimes loads a snapshot of the first.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Operations count their items correctly and always encode to the same bytes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import given

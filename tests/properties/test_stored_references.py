@@ -8,10 +8,10 @@ import ast
 import asyncio
 import functools
 import itertools
+from compression import zstd
 from types import SimpleNamespace
 
 import pytest
-import zstandard
 
 from support.record_fields import (
     NOT_IN_ARCHIVE,
@@ -143,7 +143,7 @@ def export_of(state, records):
         else:
             capture.finished([record], set())
     items = rows.decode_items(rows.encode([row for part in capture.parts for row in part.rows]))
-    return zstandard.compress(rows.encode_rows(items))
+    return zstd.compress(rows.encode_rows(items))
 
 
 async def test_a_reference_in_any_field_of_the_archive_is_found(states):

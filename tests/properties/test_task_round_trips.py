@@ -188,7 +188,7 @@ def test_generated_task_values_arrive_unchanged_or_raise(typed, other, data):
     def check(deliver, must_arrive):
         try:
             received = deliver()
-        except (InvalidRequest, TypeError, TaskFailed, WorkflowFailed):
+        except InvalidRequest, TypeError, TaskFailed, WorkflowFailed:
             if must_arrive:
                 raise
         else:

@@ -4,8 +4,6 @@
 with the code under test. `TIMETABLE_TRIALS` multiplies how much is tried (default 1).
 """
 
-from __future__ import annotations
-
 import datetime
 import os
 import random

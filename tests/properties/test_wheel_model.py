@@ -1,7 +1,5 @@
 """The timing wheel against a sorted list, under clocks that step both ways."""
 
-from __future__ import annotations
-
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule

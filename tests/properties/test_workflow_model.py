@@ -1,7 +1,5 @@
 """Random workflows against a model that has no agenda, counters or budget."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Nodes whose wall clocks disagree: who leads, and by which time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

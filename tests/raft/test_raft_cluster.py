@@ -1,7 +1,5 @@
 """Normal operation of three nodes: election, replication, losing a node and its return."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Group commit: many operations share an entry, and each gets a result or an error."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from itertools import pairwise

@@ -5,8 +5,6 @@ new text: what calls it, with what arguments, and whether a new path leads aroun
 fault id tell whether the safety rules still hold; only then renew the pins.
 """
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import re

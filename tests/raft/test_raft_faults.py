@@ -4,8 +4,6 @@ F4 is covered by the journal tests, F5 and H1 by the transport tests, F9 and F12
 tests, and F2 and F3 by the storage tests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from pathlib import Path

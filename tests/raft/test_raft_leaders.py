@@ -1,7 +1,5 @@
 """A new leader starts serving. Uses whole nodes without HTTP, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from pathlib import Path

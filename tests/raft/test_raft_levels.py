@@ -4,8 +4,6 @@ Three virtual nodes run the real state machine, group commit and level upgrader.
 simulate a newer release with one more operation.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 
@@ -118,7 +116,7 @@ class Fleet(Cluster):
             leader = await self.elected()
             try:
                 return await self.commits[leader.name].propose(operation)
-            except (NotLeader, OutcomeUnknown):
+            except NotLeader, OutcomeUnknown:
                 await asyncio.sleep(0.1)
 
     def levels(self) -> set[int]:

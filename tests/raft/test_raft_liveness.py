@@ -1,7 +1,5 @@
 """A majority that can work gets a leader, although its disks are slow or short of space."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

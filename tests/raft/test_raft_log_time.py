@@ -1,7 +1,5 @@
 """Log time that is ahead of every clock: how nodes report it, and the repair."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -3,8 +3,6 @@
 The tests cover bootstrap, then a joining disk, then the loss of a majority of the disks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from pathlib import Path

@@ -3,8 +3,6 @@
 The checker verifies safety throughout. Once the faults end, all nodes must converge.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 

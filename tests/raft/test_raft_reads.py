@@ -1,7 +1,5 @@
 """Strong and minimum-index reads never return stale state, and always end."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

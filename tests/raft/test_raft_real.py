@@ -1,7 +1,5 @@
 """Three nodes on real sockets, real disks and uvloop, with nothing faked."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

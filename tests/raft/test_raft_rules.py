@@ -1,7 +1,5 @@
 """The small pure parts: settings, ballots, the election timer, progress, the log in memory."""
 
-from __future__ import annotations
-
 import random
 
 import msgspec
@@ -267,7 +265,7 @@ def test_raft_message_tags_and_fields_do_not_change():
     """Old and new releases talk to one another during an upgrade."""
     shapes = {
         struct.__struct_config__.tag: (struct.__name__, struct.__struct_fields__)
-        for struct in Message.__args__
+        for struct in Message.__value__.__args__
     }
     assert shapes == {
         1: ("PreVoteRequest", ("term", "last_index", "last_term")),

@@ -3,8 +3,6 @@
 Those with slow, low or emptied disks are in `test_raft_liveness.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

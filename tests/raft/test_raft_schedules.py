@@ -3,8 +3,6 @@
 Each shows how a cluster without one safety rule would lose an acknowledged write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import random

@@ -1,7 +1,5 @@
 """The transport on real sockets: members connect, and unauthenticated peers get nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import random

@@ -6,8 +6,6 @@ scenario has only the clients and faults that its bugs need, and many of them.
 `PYTHONPATH=tests python tests/simulation/scenarios.py [BUG ...]` shows how often each is found.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import random

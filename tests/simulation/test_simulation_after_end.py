@@ -1,7 +1,5 @@
 """A schedule with `after_end` goes on however its run ends, while leaders and workers fail."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import pytest

@@ -3,8 +3,6 @@
 If you add one and a test here fails, add it to the workload in `tests/support/sim/mixed/`.
 """
 
-from __future__ import annotations
-
 import random
 from itertools import combinations
 

@@ -3,8 +3,6 @@
 `TIMEBALL_ORDERED_EVENTS=10000` gives a long run, with 100 keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Jobs finish while faults last, and the liveness mode notices when they do not."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -1,7 +1,5 @@
 """The simulator's loop, disks and network: kills, suspensions, unsynced data and link faults."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from pathlib import Path

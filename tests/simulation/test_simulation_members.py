@@ -1,7 +1,5 @@
 """The simulator's plans change members, and its checker of members detects each violation."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.sim.checks.members import MembersChecker

@@ -3,8 +3,6 @@
 More of them: `make simulate SEEDS=1000`. To replay one, see docs/internals/testing.md.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import re

@@ -1,7 +1,5 @@
 """The timetable checkers detect violations: each test falsifies one fact of a good run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import cache
 from typing import Any

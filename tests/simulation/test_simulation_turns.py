@@ -1,7 +1,5 @@
 """Keys take turns while one of them floods the queues, and leaders die."""
 
-from __future__ import annotations
-
 import pytest
 from simulation.scenarios import FLOODS
 

@@ -1,7 +1,5 @@
 """The simulator's checkers detect known bugs that are patched into the production code."""
 
-from __future__ import annotations
-
 import multiprocessing
 from collections.abc import Iterator
 from multiprocessing.pool import Pool

@@ -1,7 +1,5 @@
 """The client library's own `Worker` runs durable tasks in the simulator."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

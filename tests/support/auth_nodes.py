@@ -1,7 +1,5 @@
 """Whole nodes that require API keys, in virtual time. Requests enter at the API pipeline."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from typing import Any, NamedTuple

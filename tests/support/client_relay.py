@@ -1,7 +1,5 @@
 """A reverse proxy on loopback that drops, cuts, delays and rewrites a node's responses."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import socket

@@ -1,7 +1,5 @@
 """Whole nodes with wall clocks of their own, without their HTTP side, under virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from pathlib import Path

@@ -3,8 +3,6 @@
 They use the fixture of the dispatch tests: real state, wheels and dispatcher in virtual time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import random

@@ -3,8 +3,6 @@
 As a program, it reads a `Work` from stdin and writes the results to stdout, in MessagePack.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib
 import random

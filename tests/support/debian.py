@@ -1,7 +1,5 @@
 """Makes the root directory of a minimal Debian system. It needs root and `debootstrap`."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The text of the documents that several tests check."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 _REFERENCE = Path(__file__).resolve().parents[2] / "docs" / "reference"

@@ -12,7 +12,7 @@ from decimal import Decimal
 from ipaddress import IPv6Address
 from pathlib import Path
 from random import Random
-from typing import Annotated, Any, Literal, NamedTuple, NotRequired, Union
+from typing import Annotated, Any, Literal, NamedTuple, NotRequired, TypedDict, Union
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -22,7 +22,6 @@ import numpy as np
 import pydantic
 from msgspec import Meta
 from pydantic import Field
-from typing_extensions import TypedDict
 
 from timeball.client.values.rewriting import alternatives
 

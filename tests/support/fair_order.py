@@ -1,7 +1,5 @@
 """The order in which claims get due jobs, as a plain model: it searches one list for each job."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Shared unit test fixtures: a log that applies at once, parts of a node, a memory probe."""
 
-from __future__ import annotations
-
 import dataclasses
 import tracemalloc
 

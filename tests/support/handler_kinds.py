@@ -1,7 +1,5 @@
 """Handlers that child processes can import."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

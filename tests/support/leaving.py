@@ -1,7 +1,5 @@
 """A client that disconnects right after sending its request."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import time

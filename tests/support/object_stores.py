@@ -1,7 +1,5 @@
 """Object stores that a test can take down: a directory, and SeaweedFS as an S3 server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,7 @@
 import asyncio
 import contextlib
 import re
-
-import zstandard
+from compression import zstd
 
 from support.archive.durable_runs import Run
 from timeball.client import Failure, NewJob, Retry, Success
@@ -21,16 +20,16 @@ from timeball.client.messages.backup import ARCHIVE, BackupDecoder
 
 ONCE = Retry(1)
 HOURLY = Every(interval_ms=3_600_000)
-_ZSTD_FRAME = re.compile(re.escape(zstandard.FRAME_HEADER))
+_ZSTD_FRAME = re.compile(re.escape(zstd.compress(b"")[:4]))
 
 
 def contains(data, name):
     """Whether the name is in the bytes, or in a compressed frame among them."""
     parts = [data]
     for found in _ZSTD_FRAME.finditer(data):
-        with contextlib.suppress(zstandard.ZstdError):
+        with contextlib.suppress(zstd.ZstdError):
             rest = memoryview(data)[found.start() :]
-            parts.append(zstandard.ZstdDecompressor().decompressobj().decompress(rest))
+            parts.append(zstd.ZstdDecompressor().decompress(rest))
     return any(name.encode() in part for part in parts)
 
 

@@ -5,8 +5,6 @@ outside build/ is changed, and no privileges are needed. If a package cannot be 
 of the same name on PATH is used.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil
@@ -38,7 +36,7 @@ _HAPROXY = Package(
     "debian", "haproxy", "2.6.12", ("liblua5.3-0", "libopentracing-c-wrapper0", "libopentracing1")
 )
 _MARIADB = Package("debian", "mariadb-server-core", "1:10.11", ("libaio1", "libnuma1", "liburing2"))
-_OPENAPI_GENERATOR = Package("pypi", "openapi-generator-cli", "7.26.0")
+_OPENAPI_GENERATOR = Package("pypi", "openapi-generator-cli", "7.29.0")
 _OPENAPI_PYTHON_CLIENT = Package("pypi", "openapi-python-client", "0.29.1")
 # It needs an older TypeScript than the one in package.json.
 _OPENAPI_TYPESCRIPT = Package("npm", "openapi-typescript", "7.13.0", ("typescript@5.9.3",))
@@ -60,10 +58,6 @@ PROGRAMS = {
     "openapi-generator-cli": (_OPENAPI_GENERATOR, "bin/openapi-generator-cli"),
     "openapi-python-client": (_OPENAPI_PYTHON_CLIENT, "bin/openapi-python-client"),
     "openapi-typescript": (_OPENAPI_TYPESCRIPT, "node_modules/.bin/openapi-typescript"),
-    "python3.11": (Package("conda-forge", "python", "3.11.17"), "bin/python3.11"),  # test-oldest
-    "python3.12": (Package("conda-forge", "python", "3.12.15"), "bin/python3.12"),  # for Django 6
-    "python3.13": (Package("conda-forge", "python", "3.13.16"), "bin/python3.13"),
-    "python3.14": (Package("conda-forge", "python", "3.14.8"), "bin/python3.14"),  # .ci/run
     "python3.15": (Package("conda-forge", "python", "3.15.1"), "bin/python3.15"),
 }
 """Each program's package, and its path in the package."""

@@ -4,8 +4,6 @@ No two nodes apply different entries at one index, no term has two leaders, noth
 lost, and nothing is applied twice.
 """
 
-from __future__ import annotations
-
 from support.raft_harness import Cluster, Member
 from timeball.cluster.raft.errors import NotLeader
 from timeball.cluster.raft.observer import Observer

@@ -4,8 +4,6 @@ All system dependencies are injected. The loop's time advances only when it is i
 over one seeded network, and files track which bytes are synced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import errno
@@ -138,12 +136,12 @@ class ListMachine:
         self.applied.append((index, entry))
         return Applied([(index, position) for position in range(len(operations(entry)))])
 
-    def dump(self) -> Generator[bytes, None, None]:
+    def dump(self) -> Generator[bytes]:
         assert self.in_progress is None or self.in_progress.gi_frame is None, "one dump at a time"
         self.in_progress = self._dump(list(self.applied))
         return self.in_progress
 
-    def _dump(self, applied: list[tuple[int, bytes]]) -> Generator[bytes, None, None]:
+    def _dump(self, applied: list[tuple[int, bytes]]) -> Generator[bytes]:
         for start in range(0, len(applied), 3):
             yield msgspec.msgpack.encode(applied[start : start + 3])
 

@@ -1,7 +1,5 @@
 """Three whole nodes in virtual time, which clients and peers reach by URL until one fails."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from random import Random

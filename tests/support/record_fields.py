@@ -1,7 +1,5 @@
 """Sample states with every kind of record, and the fields of those records by inspection."""
 
-from __future__ import annotations
-
 import ast
 import enum
 import functools

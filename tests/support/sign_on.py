@@ -1,7 +1,5 @@
 """An identity provider for tests: its keys, its tokens, and OpenID Connect on loopback."""
 
-from __future__ import annotations
-
 import json
 import random
 import time
@@ -73,7 +71,9 @@ class Provider:
 
     def token(self, who, /, **changes):
         claims = self.claims(who, **changes)
-        return jwt.encode(claims, self.key, self.algorithm, {"kid": self.key_id})
+        return jwt.encode(
+            claims, jwt.Key.load(self.key, self.algorithm), headers={"kid": self.key_id}
+        )
 
     def application(self):
         """Signs in the user that the form names, which is also the code and the refresh token."""

@@ -1,7 +1,5 @@
 """A naive reference model of the state machine, made of dicts and lists."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from fractions import Fraction

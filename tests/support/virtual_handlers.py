@@ -1,7 +1,5 @@
 """Handlers that a process can import."""
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -9,8 +9,6 @@ the rules where clocks change are taken from their documentation, word for word:
 - it fires where clocks have just leapt over a matching time, by three hours or less.
 """
 
-from __future__ import annotations
-
 import datetime
 import random
 from bisect import bisect_left

@@ -9,8 +9,6 @@ Wine 8 lacks a library that wheels in Rust import. Without a newer Wine on PATH,
 unpacked by `debootstrap`, which needs root.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil
@@ -20,8 +18,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 HOME = ROOT / "build" / "wine"
-PYTHON_VERSION = "3.11"
-"""The oldest supported one, which has the fewest calls on Windows."""
+PYTHON_VERSION = "3.15"
 _OLDEST_WINE = 9
 _DEBIAN = HOME / "debian"
 _BASE_PYTHON = HOME / "python"

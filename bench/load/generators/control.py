@@ -5,8 +5,6 @@ The driver sends ``go START_MS`` and ``stop``. A generator sends ``ready``, ``pr
 generator exits at end of input, so none outlives the driver, however the driver ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import pickle

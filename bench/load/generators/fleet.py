@@ -4,8 +4,6 @@ Real workers would need far more CPU time than the leader does. Each imitation c
 the rules of `client/worker/`, for jobs that are neither prefetched nor long enough for a heartbeat.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

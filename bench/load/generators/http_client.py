@@ -5,8 +5,6 @@ this client supports only GET and POST with a Content-Length. `LeaderConnection`
 and retries requests whose outcome is unknown, which request ids and fencing tokens make safe.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -238,7 +236,7 @@ async def _query(address: Address) -> ClusterView | None:
                 status, body = await connection.get(b"/v1/cluster")
             finally:
                 connection.close()
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return None
     return _views.decode(body) if status == 200 else None
 

@@ -7,8 +7,6 @@ Unlike the raw submitter, the client retries an overloaded cluster; a job counts
 the client gives up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence
@@ -138,7 +136,7 @@ class LibrarySubmitter(Submissions):
     async def _send(self, numbers: range, dues_ms: list[int], sent_ns: int) -> None:
         try:
             results = await self._create(numbers, dues_ms)
-        except (Overloaded, Unavailable):
+        except Overloaded, Unavailable:
             outcomes = [REFUSED] * len(numbers)
         except OutcomeUnknown:
             # These jobs may exist, so the accounting counts them as neither refused nor lost.

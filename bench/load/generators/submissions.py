@@ -4,8 +4,6 @@ In steady mode each batch is sent at its planned time, whether or not earlier on
 In preloaded mode a fixed number of batches is in flight.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from abc import ABC, abstractmethod

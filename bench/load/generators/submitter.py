@@ -3,8 +3,6 @@
 It fills in pre-encoded jobs and sends them on its own connections, to cost as little as possible.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from itertools import chain

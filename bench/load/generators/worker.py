@@ -4,8 +4,6 @@ It keeps several claims waiting. A delivery is timestamped once its response is 
 when a handler could start. Completions are sent in batches, several at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

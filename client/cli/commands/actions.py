@@ -1,7 +1,5 @@
 """Commands that cancel, pause, resume, retry or hurry one execution. The last two take filters."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """`timeball apikey`: create, list and revoke API keys."""
 
-from __future__ import annotations
-
 import re
 import sys
 from datetime import UTC, date, datetime, time

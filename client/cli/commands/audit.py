@@ -1,7 +1,5 @@
 """`timeball audit`: search and export the audit log."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`timeball bulk`, and the commands of `job` and `queue` that start bulk actions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """Durable tasks in `timeball execution`: their checkpoints, messages, requests and streams."""
 
-from __future__ import annotations
-
 import re
 from contextlib import aclosing
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """`timeball cluster`: cluster status, the pause, snapshots and log-time repair."""
 
-from __future__ import annotations
-
 import dataclasses
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """`timeball deploy`: check what new code would change or break, and apply its declarations."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`timeball durable`: the durable calls of a script that `timeball worker --exec` runs."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket
@@ -209,7 +207,7 @@ def _ask(request: channel.Request, command: Sequence[str] = ()) -> NoReturn:
             connection.sendall(line)
             while isinstance(reply := replies.decode(lines.readline()), channel.RunCommand):
                 connection.sendall(channel.encode_line(_run(command, reply.key)))
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         _kill_script()
     if reply.problem:
         click.echo(reply.problem, err=True)

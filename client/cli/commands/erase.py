@@ -1,7 +1,5 @@
 """`timeball job erase`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

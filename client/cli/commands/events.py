@@ -1,7 +1,5 @@
 """`timeball events`: print job and execution events."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from typing import Any, get_args
 

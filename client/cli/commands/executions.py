@@ -1,7 +1,5 @@
 """`timeball execution`: inspect executions and their attempts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -4,12 +4,10 @@ A change takes three steps: check it and issue the certificate, change the clust
 configuration file. Each step is safe to repeat, so running a command again finishes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 from msgspec.structs import replace as with_fields
@@ -22,8 +20,6 @@ from timeball.client.cli.context import CliContext, with_client
 from timeball.client.cli.options import combined, flag, option, repeatable
 from timeball.client.errors import NotFound, TimeballError
 from timeball.client.messages import Membership, MemberView, Replacement
-
-T = TypeVar("T")
 
 POLL_S = 0.5
 CONFIG_FILE = "timeball.toml"
@@ -336,7 +332,7 @@ def _show(cli: CliContext, members: Membership) -> None:
         output.warn(warning)
 
 
-def _follow(
+def _follow[T](
     cli: CliContext,
     name: str,
     wait_s: int,

@@ -1,7 +1,5 @@
 """`timeball limits`: inspect, change, pause and hold named limits and their keys."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta

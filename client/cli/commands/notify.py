@@ -1,7 +1,5 @@
 """`timeball notify`: notification rules, and the worker that delivers their notifications."""
 
-from __future__ import annotations
-
 from typing import Any, get_args
 
 import click

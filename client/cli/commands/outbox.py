@@ -1,7 +1,5 @@
 """`timeball outbox`: inspect an application's outbox, and retry the rows that were refused."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -36,7 +34,7 @@ def _with_outboxes(command: Callable[..., None]) -> Callable[..., None]:
     def run(module: str | None, database: str | None, **arguments: Any) -> None:
         try:
             command(_find(module, database), **arguments)
-        except (click.ClickException, click.exceptions.Exit, BrokenPipeError):
+        except click.ClickException, click.exceptions.Exit, BrokenPipeError:
             # Click handles these itself, so they must not be reported as errors of the database.
             raise
         except WorkerStartError as error:

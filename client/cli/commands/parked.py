@@ -1,7 +1,5 @@
 """`timeball parked`: the runs whose replay differs from their checkpoints, and their remedies."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

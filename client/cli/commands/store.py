@@ -1,7 +1,5 @@
 """`timeball store`: fetch large values from the object store, and clean it up."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """`timeball task`: list the tasks that workers have declared, and enqueue one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

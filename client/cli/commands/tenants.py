@@ -1,7 +1,5 @@
 """`timeball tenant`: list, pause and resume tenants."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """`timeball ui`: open the web UI, also that of a directory, or of a cluster with its own CA."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import webbrowser

@@ -1,7 +1,5 @@
 """`timeball versions`: what each version of an app holds, and draining it or moving its runs."""
 
-from __future__ import annotations
-
 import click
 
 from timeball.client.cli import output

@@ -1,7 +1,5 @@
 """`timeball workers`: list, quiet, resume or terminate running workers remotely."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

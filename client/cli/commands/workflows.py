@@ -1,7 +1,5 @@
 """`timeball workflow`: create, inspect, wait for, cancel and retry workflows."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterable, Sequence

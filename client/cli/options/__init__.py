@@ -3,8 +3,6 @@
 The modules of this package have the groups and parameter types that several commands share.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, get_args

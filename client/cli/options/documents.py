@@ -1,20 +1,16 @@
 """JSON and text on the command line: given in place, as @FILE, or as @- for standard input."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import Counter
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import msgspec
 
 from timeball.client.messages import MAX_BODY_BYTES
 from timeball.client.messages.validation import decode_text, explain
-
-T = TypeVar("T")
 
 
 def read_text(
@@ -57,7 +53,7 @@ def read_json(given: str, option: str, kind: Any = Any, *, unique_keys: bool = F
     return convert(document, kind, option, source=source)
 
 
-def convert(document: Any, kind: type[T], option: str, *, source: str = "", path: str = "") -> T:
+def convert[T](document: Any, kind: type[T], option: str, *, source: str = "", path: str = "") -> T:
     """Convert a document, or its part at `path`. A failure is a usage error of `option`."""
     try:
         return msgspec.convert(document, kind)
@@ -78,7 +74,7 @@ def read_assignment(given: str, option: str) -> tuple[str, Any]:
         return name, read_json(text, option)
     try:
         return name, msgspec.json.decode(text)
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         return name, text
 
 

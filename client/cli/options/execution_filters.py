@@ -1,7 +1,5 @@
 """The options that select executions, in searches and in bulk actions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import click

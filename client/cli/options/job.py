@@ -1,7 +1,5 @@
 """The options for a job's requirements, tags, expiry, idempotency key and debouncing."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The options that set the concurrency and the rate of a queue or of a named limit."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

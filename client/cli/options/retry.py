@@ -1,7 +1,5 @@
 """Command-line options for retry policies, and their display."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """Command-line options for schedules, and their display."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, NamedTuple, cast
 

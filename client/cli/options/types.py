@@ -4,21 +4,17 @@ A duration is numbers with units (1h30m) or ISO 8601 (PT5M). A past time is a ti
 how long ago it was (1d).
 """
 
-from __future__ import annotations
-
 import math
 import re
 import time
 from collections.abc import Callable
 from datetime import date, datetime, timedelta
 from fractions import Fraction
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import click
 
 from timeball.client.messages.warnings import epoch_seconds_hint
-
-T = TypeVar("T")
 
 UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 _WEEK_MS = 7 * UNITS_MS["d"]
@@ -51,7 +47,7 @@ _TIMESTAMP = re.compile(r"@?[0-9]{4,}(\.[0-9]+)?\Z|[0-9]{4}-|[0-9]{8}T")
 _SIZE = re.compile(r"(\d{1,9}(?:\.\d{1,3})?) ?([kmg])(?:i?b?)", re.IGNORECASE | re.ASCII)
 
 
-class Parsed(click.ParamType[T]):
+class Parsed[T](click.ParamType[T]):
     """A type whose text a function converts. Its ValueError becomes a usage error.
 
     A program may also pass an integer of milliseconds or bytes, if the type `takes_int`.

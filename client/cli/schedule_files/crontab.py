@@ -1,7 +1,5 @@
 """Reads a crontab as cronie, Debian's cron and busybox do: variables, times, user and command."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

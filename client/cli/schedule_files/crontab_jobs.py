@@ -4,8 +4,6 @@ A job is identified by its user and command, never by its position. Moving a lin
 schedule or a variable, updates the job. Changing its command replaces it.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import re

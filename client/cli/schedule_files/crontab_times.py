@@ -4,8 +4,6 @@ Everything else is passed on unchanged, also what is invalid: the cluster explai
 crons disagree with each other or with the cluster, there is a warning.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Payloads are compared byte by byte, so they are written inline, which keeps the 
 TOML libraries move nested tables to the end.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -3,8 +3,6 @@
 A file may need many requests. All are first sent as a dry run, so that a bad line changes nothing.
 """
 
-from __future__ import annotations
-
 import functools
 from bisect import bisect_right
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence

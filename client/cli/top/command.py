@@ -1,7 +1,5 @@
 """The command, and the terminal that it takes over."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Lays an overview out for a terminal of a given size. All text is escaped and clipped here."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import NamedTuple

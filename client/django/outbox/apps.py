@@ -1,7 +1,5 @@
 """The application's configuration and system check."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.apps import AppConfig

@@ -1,7 +1,5 @@
 """The tables of `timeball.client.outbox.table`, which alone changes their rows."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import models

@@ -9,8 +9,6 @@ The step is the next durable call of the same branch, if that is a checkpoint. I
 is the last call in the table, the step is whatever code follows it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import Callable, Coroutine, Sequence

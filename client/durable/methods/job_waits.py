@@ -1,7 +1,5 @@
 """`run.wait_for`: a call that waits for an existing job instead of creating a child."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any

@@ -7,8 +7,6 @@ after a deploy. It waits for other branches to make them. If they do not, it get
 `catch_up` decides whether it is made or the run is parked.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from timeball.client.durable.replay.cleanup import CleanupPoint

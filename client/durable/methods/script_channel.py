@@ -9,8 +9,6 @@ lease. Each call passes a new connection over it, and exchanges lines of JSON on
 A request that ends the script gets no reply.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import stat
@@ -148,6 +146,6 @@ def inherited_channel() -> socket.socket | None:
         if address_of(descriptor) == address and stat.S_ISSOCK(os.fstat(descriptor).st_mode):
             # The socket closes its descriptor, so it gets a copy and the inherited one stays valid.
             return socket.socket(fileno=os.dup(descriptor))
-    except (ValueError, OSError):
+    except ValueError, OSError:
         return None
     return None

@@ -9,8 +9,6 @@ library ends a time limit from `loop.call_at` or `loop.call_later`, so those two
 timer is recorded before its task makes a durable call, because the limit begins before that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys

@@ -16,8 +16,6 @@ tell, and that answer is the safe one: a run stays in its worker longer, or it g
 A future that a done callback holds is a *join*, as in `gather`, `shield` and any task group.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dis
 import functools

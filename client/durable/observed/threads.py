@@ -1,7 +1,5 @@
 """The threads of a handler, and whether any of them still works while others wait."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Collection, Iterator, Sequence

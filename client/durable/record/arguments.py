@@ -9,8 +9,6 @@ one name apart. Today's date is the same in all of them, so it never counts.
     $exact-…     by name, the hash of a call's dates; by "$" and the name, its canonical hashes
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import count, takewhile

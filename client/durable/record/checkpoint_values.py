@@ -1,7 +1,5 @@
 """The types of checkpoints, and the encoding of their values by the rule for arguments."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import logging

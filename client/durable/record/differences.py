@@ -7,8 +7,6 @@ A difference consists of *keys*, such as "left out: charge", which name what wou
 allowed. When an operator lets the run go on, the cluster stores it in the name of a checkpoint.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import NoReturn

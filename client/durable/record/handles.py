@@ -3,8 +3,6 @@
 The value may be a handle, or a list, tuple or dict with handles as its items.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Checks the name of a durable call, and numbers its repeats by their position."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ function is left out if the step is named after it. It is kept apart from the ha
 which it remains so that workers of the previous release can compare that hash.
 """
 
-from __future__ import annotations
-
 from timeball.client.durable.observed.branches import Task, path_of
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.messages import MAX_CHECKPOINT_NAME, Checkpoint

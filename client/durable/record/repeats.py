@@ -13,8 +13,6 @@ latest durable call, so that it may be such output.
 Items in doubt are held back, and written if they turn out to be new.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left
 from collections import defaultdict

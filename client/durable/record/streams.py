@@ -10,8 +10,6 @@ If a checkpoint's call fails, its items are discarded only when the task stores 
 dead letter keeps them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import defaultdict, deque
@@ -22,7 +20,7 @@ from contextvars import ContextVar
 from functools import partial
 from http import HTTPStatus
 from itertools import chain, count
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -50,15 +48,13 @@ from timeball.client.transport.scopes import ContextValue, current_loop
 from timeball.client.values.simple import is_storable
 from timeball.client.values.value_types import ANY, encode_message
 
-T = TypeVar("T")
-
 _BATCH_BYTES = 96 * 1024
 # This is the most that a `StreamAppend` accepts.
 _MAX_DISCARDS = 100
 
 _AFTER: ContextVar[tuple[object, str]] = ContextVar("timeball_after", default=(None, ""))
 """The call of the handler, and the latest durable call of this branch of it."""
-_Function: TypeAlias = tuple[str, int]
+type _Function = tuple[str, int]
 """One try of a checkpoint's function: the checkpoint's name, and a number that no other has."""
 _FUNCTION: ContextVar[tuple[StreamWriter | None, _Function | None]] = ContextVar(
     "timeball_function", default=(None, None)
@@ -363,7 +359,7 @@ class StreamWriter:
         with self._lock:
             self._is_closed = True
 
-    def end(self, outcome: T) -> T | BaseException:
+    def end[T](self, outcome: T) -> T | BaseException:
         """Return a handler's outcome, unless the items that precede it are not stored."""
         self.close()
         if not self.is_flushed and current_loop() is None:

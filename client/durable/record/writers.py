@@ -1,7 +1,5 @@
 """How a durable run writes its checkpoints, from a worker's process or from a handler's own."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """Says whether a handler can make progress while some of its durable calls wait."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterable, Sequence

@@ -9,8 +9,6 @@ A running task learns of a cancellation from the result of a write, because a he
 after its next step has begun.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ A replay repeats all work outside durable calls. If that took 50 s in this run, 
 resumes a little over 50 s before its deadline, and then waits for the rest in its worker.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

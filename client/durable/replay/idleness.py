@@ -11,8 +11,6 @@ watches with long polls. It suspends after all if the wait takes longer, if the 
 worker would not resume it now, or if it cannot get its slot and its limits back soon.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

@@ -15,8 +15,6 @@ full time. A replay gives up on a stored expiry whose timer it does not set agai
 cancelled a call, giving up parks the run, so the replay waits much longer first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

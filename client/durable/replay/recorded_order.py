@@ -14,8 +14,6 @@ A fan-out of checkpoints thus costs one more write, and calls that never overlap
 is not this order, because the worker learns of a message later than the cluster does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import count
 

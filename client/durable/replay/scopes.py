@@ -4,8 +4,6 @@ The scope of a call is a context variable. The scope of a task is the innermost 
 has entered, and else the one in which it was started.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections import defaultdict

@@ -17,8 +17,6 @@ cannot be told from an `Event` that nothing sets. A limit costs two writes for a
 in time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys

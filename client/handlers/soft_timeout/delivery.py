@@ -13,8 +13,6 @@ Only the main thread gets signals, so two common blocking calls get help in othe
 HTTP or SMTP, is shut down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc
@@ -66,8 +64,8 @@ class SoftTimeout(BaseException):
     loop that skips bad rows cannot succeed without the interrupted one. Uncaught, it becomes an
     `Exception`, and fails the attempt like any other error.
 
-    At an `await` it is also a `CancelledError` and a `KeyboardInterrupt`, so that libraries clean
-    up. Inside psycopg it is a `KeyboardInterrupt` for the same reason.
+    At an `await` it is also a `CancelledError`, so that libraries clean up. Inside psycopg it is a
+    `KeyboardInterrupt` for the same reason.
     """
 
     def __init__(self, message: str = "") -> None:
@@ -80,11 +78,8 @@ class _SoftInterrupt(SoftTimeout, KeyboardInterrupt):
     """For the libraries of `_NEED_INTERRUPT`. Others might take it for a request to stop early."""
 
 
-class _SoftCancellation(_SoftInterrupt, asyncio.CancelledError):
-    """Locks and drivers clean up after an `await` only if it was cancelled.
-
-    Before Python 3.13, a `TaskGroup` would wrap it in a group if it were not an interrupt too.
-    """
+class _SoftCancellation(SoftTimeout, asyncio.CancelledError):
+    """Locks and drivers clean up after an `await` only if it was cancelled."""
 
 
 class _Uncaught(SoftTimeout, Exception):

@@ -6,8 +6,6 @@ Sleeps are redirected only while a task with a soft timeout runs in a thread:
     from time import sleep   the module's name is bound to a proxy, which passes on other callers
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

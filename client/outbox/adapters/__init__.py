@@ -1,7 +1,5 @@
 """Runs the outbox's statements with each database library. None is imported until it is used."""
 
-from __future__ import annotations
-
 import os
 import re
 from functools import lru_cache, partial

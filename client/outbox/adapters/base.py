@@ -1,7 +1,5 @@
 """What an adapter provides: the application's connection, and connections of the outbox's own."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The adapter for Django: the databases that have an outbox, and the caller's transactions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ Django has no hook there, so `Atomic.__exit__` is wrapped. Only Timeball's own `
 are called.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The adapter for psycopg 3, blocking and async."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import suppress

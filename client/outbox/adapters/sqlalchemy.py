@@ -1,7 +1,5 @@
 """The adapter for SQLAlchemy 2: sessions, connections and engines, blocking and async."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re

@@ -1,7 +1,5 @@
 """The adapter for the standard library's `sqlite3`."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""How exact the monotonic clock is. On Windows before Python 3.13, it ticks every 15.6 ms."""
+"""How exact the monotonic clock is. A kernel without high-resolution timers ticks coarsely."""
 
 import time
 

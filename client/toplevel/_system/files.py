@@ -1,7 +1,5 @@
 """Files as Unix has them: binary, written at an offset, renamed while open, and synced."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

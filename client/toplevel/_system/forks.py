@@ -4,8 +4,6 @@ Only Linux does this. Windows cannot, and on macOS the system's libraries, SQLit
 crash in a forked child.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

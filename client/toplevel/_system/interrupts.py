@@ -1,7 +1,5 @@
 """Lets a signal reach the main thread while that waits. On Windows, few waits end for one."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """The limits of this process on memory and open files."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Starts a Python process with a socket to its parent. The child keeps the standard streams."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

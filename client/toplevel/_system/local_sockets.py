@@ -3,8 +3,6 @@
 They are Unix sockets. Python has none on Windows; `windows/local_sockets.py` imitates them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

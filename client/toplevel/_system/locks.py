@@ -1,7 +1,5 @@
 """File locks, which belong to an open file, and which the system releases when its process dies."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,13 +1,11 @@
 """The event loop of a node, and how signals and the end of its input reach it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal
 import sys
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from timeball._system import signals
 
@@ -18,10 +16,8 @@ if sys.platform == "win32":
 else:
     import uvloop as _fast_loop
 
-T = TypeVar("T")
 
-
-def run(main: Coroutine[Any, Any, T]) -> T:
+def run[T](main: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine in the fastest event loop of this system."""
     if sys.platform == "win32":
         windows.use_precise_timers()

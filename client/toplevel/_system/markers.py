@@ -1,7 +1,5 @@
 """Files that show whether a process is alive, and the time at which a file last changed."""
 
-from __future__ import annotations
-
 import os
 import sys
 
@@ -31,7 +29,7 @@ def is_locked(descriptor: int) -> bool:
 
     try:
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         # POSIX allows either EAGAIN or EACCES for a lock that another process holds.
         return True
     return False

@@ -1,7 +1,5 @@
 """Starts Python processes: apart from the terminal, with sockets, or detached for good."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

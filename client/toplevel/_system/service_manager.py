@@ -1,7 +1,5 @@
 """Reports to systemd that a service has started, by the protocol of sd_notify(3)."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -4,8 +4,6 @@ On Windows, a signal from another process kills at once. So `terminate` sets an 
 process that has called `receive_stop_requests` turns it into SIGTERM.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Callable, Iterator

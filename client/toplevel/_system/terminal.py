@@ -1,7 +1,5 @@
 """The encoding of standard output, and the keys and escape sequences of a Windows console."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import json

@@ -1,7 +1,5 @@
 """Who owns a file, and who else may use it. Windows has no root, and no modes but access lists."""
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Opens the directory of a node, and makes sure that only its owner can use it."""
 
-from __future__ import annotations
-
 import shlex
 import stat
 from collections.abc import Iterator

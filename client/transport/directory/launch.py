@@ -1,7 +1,5 @@
 """Launches the node of a directory as a process that belongs to no program."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """One client's use of a directory: it keeps the node alive, and starts one when none runs."""
 
-from __future__ import annotations
-
 import io
 import os
 import re
@@ -142,7 +140,7 @@ class DirectoryLink:
     def _finds_node(self) -> bool:
         try:
             self.connect().close()
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             return False
         except BlockingIOError:  # it is busy
             return True

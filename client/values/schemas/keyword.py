@@ -3,8 +3,6 @@
 Workers write it and nodes read it. Other validators ignore it, and so accept more values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import Enum, Flag
 from numbers import Number

@@ -1,7 +1,5 @@
 """The schemas of the types that Pydantic decodes. Importing this module imports Pydantic."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

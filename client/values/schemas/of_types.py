@@ -1,7 +1,5 @@
 """The schema of an annotation. Each part is described as the library that decodes it reads it."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ It follows the type's schema, by which a node refuses the same fields in a call 
 none of the application's code, and a worker can use it before it starts a job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import chain, repeat
 from typing import Any

@@ -5,8 +5,6 @@ letting the lease expire would use an attempt. So the outcome is reported when t
 ended. The job is released if there is none to report, or if the program ends first.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import threading

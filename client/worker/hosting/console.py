@@ -1,7 +1,5 @@
 """What a worker program logs: its start-up banner, and one line per failure."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Mapping, Sequence

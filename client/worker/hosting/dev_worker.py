@@ -1,7 +1,5 @@
 """Chooses the address of the worker of `timeball dev`, and says if programs use another one."""
 
-from __future__ import annotations
-
 import logging
 import os
 

@@ -8,8 +8,6 @@ Under a bare `Worker`, that thread is the one that the program's own async code 
 tasks share it. Their transactions then never overlap, which SQLite would refuse.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

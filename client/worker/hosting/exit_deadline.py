@@ -1,7 +1,5 @@
 """Ends a worker process that takes too long to stop, even if its event loop is blocked."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

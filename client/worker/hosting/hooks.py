@@ -1,23 +1,21 @@
 """Start-up and shutdown hooks: functions that open and close what a process's tasks share."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncContextDecorator, AsyncExitStack, ContextDecorator, asynccontextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from timeball.client.hooks.around import as_context_manager
 from timeball.client.hooks.registry import is_generator
 from timeball.client.runtime.django_project import allowing_queries
 from timeball.client.transport.scopes import ContextValue
+from timeball.client.values.annotations import signature_of
 
 Hook = Callable[[], object]
 """A plain or async function without arguments."""
 HookKind = Literal["startup", "shutdown"]
-H = TypeVar("H", bound=Hook)
 
 SETTING_UP: ContextVar[bool] = ContextVar("timeball_setting_up", default=False)
 """Whether the caller is a module or a hook that is run for a worker or a deploy check."""
@@ -25,7 +23,7 @@ SETTING_UP: ContextVar[bool] = ContextVar("timeball_setting_up", default=False)
 _MARK = "_timeball_hook"
 
 
-def on_startup(function: H) -> H:
+def on_startup[H: Hook](function: H) -> H:
     """Mark a function of a tasks module to run in each worker process before it claims jobs.
 
     If it raises, the worker does not start. Hooks run in the order of their definition.
@@ -36,7 +34,7 @@ def on_startup(function: H) -> H:
     return _mark(function, "startup")
 
 
-def on_shutdown(function: H) -> H:
+def on_shutdown[H: Hook](function: H) -> H:
     """Mark a function of a tasks module to run in each worker process after its last job.
 
     Hooks run in the reverse order of their definition, also if a start-up hook has failed.
@@ -87,7 +85,7 @@ async def between_hooks(
         yield
 
 
-def _mark(function: H, kind: HookKind) -> H:
+def _mark[H: Hook](function: H, kind: HookKind) -> H:
     name = getattr(function, "__name__", repr(function))
     if kind == "shutdown" and is_generator(function):
         raise TypeError(
@@ -95,7 +93,7 @@ def _mark(function: H, kind: HookKind) -> H:
             "only @on_startup takes one"
         )
     try:
-        inspect.signature(function).bind()
+        signature_of(function).bind()
     except TypeError:
         raise TypeError(f"the hook {name!r} must take no arguments") from None
     # `discovery` finds hooks by this mark, so only the modules that a worker serves contribute any.

@@ -4,8 +4,6 @@ It adds what a whole program needs: a log line when it is ready, health checks, 
 queues are empty. Its host, a `WorkerProcess` or an embedded session, starts and stops it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import ExitStack

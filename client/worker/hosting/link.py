@@ -9,8 +9,6 @@ The supervisor asks for a graceful stop with SIGTERM. A service manager may sign
 so a supervised process treats a second signal like the first.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -1,7 +1,5 @@
 """Tells the user's code from libraries: the line that an error is in, and the files to reload."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

@@ -7,8 +7,6 @@ the same worker, it creates the marker, sets its time, and holds a shared lock o
 So a program without such descendants has no file, thread or timer for this.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

@@ -3,8 +3,6 @@
 Signals, logging, supervision and whatever else belongs to the whole process are left to the caller.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import AsyncIterator, Mapping, Sequence

@@ -24,8 +24,6 @@ Each way out has a deadline, which a thread enforces even if the event loop is b
     threads that are left after them      the drain time, but 2 s to `EXIT_S`
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import logging

@@ -8,8 +8,6 @@ A thread that waits for a shutdown hook would keep its worker, and so itself, ru
 the threads that exist when a worker with such a hook has started do not count.
 """
 
-from __future__ import annotations
-
 import atexit
 import functools
 import logging
@@ -69,12 +67,8 @@ def _on_main_thread_end() -> None:
         _stop_and_warn()
         return
     # This thread must wait no longer: another one may be waiting for it to end.
-    try:
-        # It is no daemon, so Python waits for it while it drains the workers.
-        threading.Thread(target=_outlast_program, name="timeball-end").start()
-    except RuntimeError:  # Python 3.12.0 to 3.12.2 start no thread now, so no job could run
-        _stop_all()
-        return
+    # It is no daemon, so Python waits for it while it drains the workers.
+    threading.Thread(target=_outlast_program, name="timeball-end").start()
     MAIN_THREAD_HAS_ENDED.set()
 
 

@@ -3,8 +3,6 @@
 Ready means that it has reached the cluster, which has applied or refused its declarations.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

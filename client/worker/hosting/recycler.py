@@ -1,7 +1,5 @@
 """Decides when a worker process is replaced, for `--max-jobs` and `--max-memory`."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import sys

@@ -1,7 +1,5 @@
 """`run_worker`: the main function of a program that runs tasks, such as `timeball worker`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Logs what the attention list has of a worker's queues. Nobody watches a directory's web UI."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -8,8 +8,6 @@ With DNS rebinding, the attacker's own host name resolves to the node, so the re
 same-origin. Only its Host header gives it away. `Settings.allowed_hosts` says which nodes check it.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Mapping, Sequence
 from http import HTTPStatus

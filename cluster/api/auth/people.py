@@ -6,8 +6,6 @@ grants that have its permission, so a reader of all queues who operates one oper
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from timeball.client.errors import PermissionDenied

@@ -7,8 +7,6 @@ keys are in use, that read is repeated in the background and no request waits fo
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import asyncio
 import math
 from functools import partial

@@ -4,8 +4,6 @@ Only the token's signature is trusted, never the sender or another header. A fol
 token, and the leader verifies it again. Each token is verified once per set of signing keys.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import suppress
@@ -162,20 +160,17 @@ class SignOn:
     def _decode(self, token: str, keys: tuple[SigningKey, ...]) -> dict[str, Any]:
         """The key decides the algorithm, not the token. The caller checks the times."""
         key_id = jwt.get_unverified_header(token).get("kid")
-        for key in keys:
-            # `kid` is optional in tokens and in keys. It is only a hint: the signature decides.
-            if key_id is None or key.key_id in (None, key_id):
-                try:
-                    return jwt.decode(
-                        token,
-                        key.key,
-                        algorithms=key.algorithms,
-                        issuer=self._sso.issuer,
-                        audience=self._sso.audience,
-                        options={"verify_exp": False, "verify_nbf": False, "verify_iat": False},
-                    )
-                except (jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
-                    continue
+        # `kid` is optional in tokens and in keys. It is only a hint: the signature decides.
+        candidates = [one for one in keys if key_id is None or one.key_id in (None, key_id)]
+        for key in [bound for one in candidates for bound in one.bound]:
+            with suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
+                return jwt.decode(
+                    token,
+                    key,
+                    issuer=self._sso.issuer,
+                    audience=self._sso.audience,
+                    options={"verify_exp": False, "verify_nbf": False, "verify_iat": False},
+                )
         raise _refused(
             "is not signed by a key in auth.sso.keys_file; if the issuer has a new key, update"
             f" that file on every node (RSA keys of fewer than {MIN_RSA_BITS} bits are ignored)"

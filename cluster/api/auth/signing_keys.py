@@ -4,8 +4,6 @@ A node makes no outgoing calls, so something else keeps the file current. A file
 invalid stops no node: the previous keys stay in use, and the attention list reports it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
@@ -46,11 +44,10 @@ class _KeySet(msgspec.Struct):
 
 
 class SigningKey(NamedTuple):
-    """A public key, and the algorithms that a token may use with it."""
+    """A public key, bound to each algorithm that a token may use with it."""
 
     key_id: str | None
-    key: Any
-    algorithms: list[str]
+    bound: list[jwt.Key]
 
 
 class SigningKeys:
@@ -151,11 +148,11 @@ def _signing_key(entry: dict[str, Any]) -> SigningKey | None:
         if not (algorithms and verifies and entry.get("use") in (None, "sig")):
             return None
         key = jwt.PyJWK(entry, possible[0])
-    except (jwt.PyJWTError, KeyError, TypeError, ValueError):
+    except jwt.PyJWTError, KeyError, TypeError, ValueError:
         raise ValueError("is malformed") from None
     if kind == "RSA" and key.key.key_size < MIN_RSA_BITS:
         raise ValueError(f"has fewer than {MIN_RSA_BITS} bits")
-    return SigningKey(key.key_id, key.key, algorithms)
+    return SigningKey(key.key_id, [jwt.Key.load(key.key, name) for name in algorithms])
 
 
 def _explain(path: Path, error: Exception) -> str:

@@ -1,7 +1,5 @@
 """Read consistency: the `min_index` and `consistency` parameters, and the wait that they imply."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 from timeball.client.errors import NotFound, Unavailable

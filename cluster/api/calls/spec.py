@@ -4,12 +4,10 @@ A declaration sits directly above its handler. Routing, the check for unknown qu
 body decoding and the OpenAPI document are all derived from it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import partial
-from typing import Annotated, Any, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -39,7 +37,6 @@ Kind = Literal["read", "write", "leader", "local", "plain"]
 - `local`: the node that receives it.
 - `plain`: like `local`, but in one fixed format, without content negotiation.
 """
-H = TypeVar("H", bound=EndpointHandler)
 
 _TAG = r'(W/)?"[!#-~]*"'
 EntityTags = Annotated[str, Meta(pattern=rf"\A(\*|{_TAG}( ?, ?{_TAG})*)\Z")]
@@ -243,7 +240,9 @@ class Endpoints(list[Endpoint]):
         self.patch = partial(self.declare, "PATCH")
         self.delete = partial(self.declare, "DELETE")
 
-    def declare(self, method: str, path: str, **fields: Any) -> Callable[[H], H]:
+    def declare[H: EndpointHandler](
+        self, method: str, path: str, **fields: Any
+    ) -> Callable[[H], H]:
         """Return a decorator that adds its function as a handler. `fields` are `Endpoint`'s."""
 
         def add(handler: H) -> H:

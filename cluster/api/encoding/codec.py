@@ -6,13 +6,11 @@ InvalidRequest that names the field; no client input raises anything else.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import zlib
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from mypy_extensions import mypyc_attr
@@ -28,8 +26,6 @@ from timeball.cluster.api.encoding.decode_errors import (
 from timeball.cluster.api.encoding.large_bodies import LargeBodyDecoder
 from timeball.cluster.api.encoding.payloads import LARGE_BODY_BYTES, MAX_DEPTH, StoredValue
 from timeball.cluster.http.messages import Format
-
-Message = TypeVar("Message")
 
 CONTENT_TYPES: Final[dict[Format, str]] = {
     "json": "application/json",

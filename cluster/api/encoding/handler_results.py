@@ -6,8 +6,6 @@ response that honours a preference has the header `APPLIED`.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from functools import lru_cache

@@ -5,8 +5,6 @@ event loop and take hundreds of megabytes. Skipping them is 10 to 20 times as fa
 when its job or report is parsed, and freed before the next.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import math

@@ -5,11 +5,9 @@ secret that is not among the job's arguments: that of its parent, or one that an
 The payload then lists the field as sensitive, as in "$concurrency_key", and all of it is masked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -31,8 +29,6 @@ from timeball.cluster.search.summaries import marked_payload
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import options_of, payload_of
 
-V = TypeVar("V", bound=msgspec.Struct)
-
 _FIELDS = (
     "partition_key",
     "concurrency_key",
@@ -49,7 +45,7 @@ _MAX_CHARS = 4_096
 """No key, tag or header is longer."""
 
 
-def without_repeats(view: V, packed: bytes, form: Format) -> V:
+def without_repeats[V: msgspec.Struct](view: V, packed: bytes, form: Format) -> V:
     """Mask the keys, tags and headers in the view of a job. `packed` is its marked payload."""
     # A call lists its sensitive arguments under this key, so other jobs need no decoding.
     call: Any = outline_of(packed) if b"sensitive" in packed else None

@@ -7,8 +7,6 @@ converted one value at a time, in time slices that all such responses share.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final
 

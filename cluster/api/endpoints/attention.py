@@ -4,8 +4,6 @@ It shows a key only what that key can read from other endpoints.
 `health.wait_causes` lists the ways in which jobs can be stuck.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Endpoints by which code and files declare schedules, queues, named limits and tasks."""
 
-from __future__ import annotations
-
 from timeball.client import messages
 from timeball.client.errors import Conflict, NotFound, PermissionDenied
 from timeball.cluster.api.auth import permissions

@@ -6,8 +6,6 @@ previous part. Nothing is queued per client, and a client that is slower than th
 disconnected once its position has been evicted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncGenerator, Awaitable, Callable
@@ -297,7 +295,7 @@ class _Subscription:
         self._principal = call.principal
         self._visible = call.visible
 
-    async def parts(self, follow: bool) -> AsyncGenerator[bytes, None]:
+    async def parts(self, follow: bool) -> AsyncGenerator[bytes]:
         """Yield the stream in parts of bounded size, each produced in bounded time."""
         event_log = self._event_log
         reader = self._reader

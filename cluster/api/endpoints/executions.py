@@ -10,8 +10,6 @@ and makes another. The 404 for the old id names the new one, which lets a client
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The endpoint that reports statistics over time."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, cast, get_args
 
 from msgspec import Meta

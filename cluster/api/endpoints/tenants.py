@@ -1,7 +1,5 @@
 """Endpoints that list the tenants with the most waiting jobs, and pause and resume one."""
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from itertools import chain, islice

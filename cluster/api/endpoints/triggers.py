@@ -1,7 +1,5 @@
 """Endpoints that run a job again or outside its schedule: trigger, backfill and rerun."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """The endpoint that checks many waits in one request."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Turns exceptions into problem documents (RFC 9457)."""
 
-from __future__ import annotations
-
 import logging
 
 from timeball.client.errors import (

@@ -1,7 +1,5 @@
 """Checks the filter of a bulk action or an erase, and converts it to the parameters of a search."""
 
-from __future__ import annotations
-
 import msgspec
 
 from timeball.client import messages

@@ -4,8 +4,6 @@ An edit keeps the schedule's record, so an old count of runs, immediate run or s
 the new definition from running as written. Every put and update gets its warnings here.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -5,8 +5,6 @@ stored value, and the type hints of a task's call follow the parts that they des
 Comparing large values would stall the node, so they are replaced as they are given.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

@@ -5,8 +5,6 @@ fields are skipped and looked up by their bytes. New bytes go through the ordina
 validates them. The workers of a fleet thereby also share the decoded values.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec

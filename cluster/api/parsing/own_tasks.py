@@ -11,8 +11,6 @@ A node cannot read a payload that is in the object store as a whole. A worker re
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from timeball.client.errors import PermissionDenied
 from timeball.client.messages import OWN_TASKS, Reaction
 from timeball.cluster.api.parsing.tasks import called_task

@@ -1,7 +1,5 @@
 """Parses the single values of a call by name, with the libraries that the task's worker uses."""
 
-from __future__ import annotations
-
 import base64
 import ipaddress
 import math

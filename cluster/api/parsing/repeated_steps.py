@@ -3,8 +3,6 @@
 The body is read a second time, without building its steps. Only requests with steps pay for that.
 """
 
-from __future__ import annotations
-
 import codecs
 import operator
 from collections import Counter

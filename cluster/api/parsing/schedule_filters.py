@@ -1,7 +1,5 @@
 """The filters that the list of schedules and their forecast share."""
 
-from __future__ import annotations
-
 from functools import cache, partial
 from typing import get_args
 

@@ -7,8 +7,6 @@ That pass is needed because JSON Schema's formats and patterns differ from Pytho
 directions.
 """
 
-from __future__ import annotations
-
 import copy
 import enum
 import functools

@@ -7,8 +7,6 @@ job that is older than the declaration is not rewritten: reads and searches add 
 to its payload.
 """
 
-from __future__ import annotations
-
 import functools
 import operator
 from collections.abc import Collection, Sequence
@@ -258,7 +256,7 @@ def _debounced(
         if name in found and name not in args:
             try:
                 functools.reduce(operator.getitem, fields, found[name])
-            except (KeyError, TypeError):
+            except KeyError, TypeError:
                 del found[name]
     return found
 
@@ -341,7 +339,7 @@ def _value_at(value: Any, path: str) -> Any:
     try:
         for name in path.split("."):
             value = value[name] if isinstance(value, dict) else getattr(value, name)
-    except (KeyError, AttributeError):
+    except KeyError, AttributeError:
         detail = "required, because batches are per its value"
         raise InvalidRequest.at(f"args.{path}", detail) from None
     return value

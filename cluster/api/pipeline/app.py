@@ -17,8 +17,6 @@ the leases in the response to a claim, whose jobs would otherwise wait for them 
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress

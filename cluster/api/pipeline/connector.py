@@ -1,7 +1,5 @@
 """Opens the connections on which a node forwards requests."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

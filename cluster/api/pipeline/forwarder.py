@@ -12,8 +12,6 @@ long before its own timeout.
 Each request is sent in a Task, which aiohttp needs. Handlers do not run in one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import io

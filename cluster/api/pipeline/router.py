@@ -8,8 +8,6 @@ served wherever GET is (RFC 9110, section 9.1).
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from urllib.parse import unquote

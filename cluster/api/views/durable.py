@@ -3,8 +3,6 @@
 A caller sees nothing of a parent or a child in a queue that its API key may not use.
 """
 
-from __future__ import annotations
-
 import heapq
 import struct
 from collections import defaultdict

@@ -8,8 +8,6 @@ messages; most executions have none.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

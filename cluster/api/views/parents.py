@@ -2,9 +2,7 @@
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
-from typing import Final, TypeAlias
+from typing import Final
 
 from timeball.client import messages
 from timeball.cluster.api.encoding.payloads import render_result
@@ -23,7 +21,7 @@ _STATES: Final = messages.STEP_STATES
 _ParentResult: Final = messages.ParentResult
 _StepContext: Final = messages.StepContext
 
-ParentCursor: TypeAlias = tuple[int, int, int]
+type ParentCursor = tuple[int, int, int]
 """Which of a step's parents, then the subgraph number and position of it or of a step below."""
 
 

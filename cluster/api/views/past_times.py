@@ -4,8 +4,6 @@ The answer comes from facts: an execution, an entry of the job's history, and th
 job had then (see `state.model.schedule_history`). Where those are gone, it says so.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from timeball.client import messages

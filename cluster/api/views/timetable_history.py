@@ -4,8 +4,6 @@ The past comes from the executions in memory and in the archive, and from the jo
 that have no execution in memory.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Finds and lists workflows that may have left memory."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 from timeball.client import messages

@@ -1,7 +1,5 @@
 """Predicts what the retry of a workflow runs, as `state.apply.workflows.agenda` reopens it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.client import messages

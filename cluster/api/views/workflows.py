@@ -2,10 +2,8 @@
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Iterator
-from typing import Any, Final, TypeAlias, get_args
+from typing import Any, Final, get_args
 
 from timeball.client import messages
 from timeball.client.messages import clip
@@ -40,8 +38,8 @@ _GRAPH_STEPS: Final = 5_000
 _GRAPH_EDGES: Final = 50_000
 _DIGITS: Final = bytes.maketrans(bytes(range(10)), b"0123456789")
 
-Step: TypeAlias = tuple[Subgraph, int]
-Running: TypeAlias = dict[Workflow, list[Step]]
+type Step = tuple[Subgraph, int]
+type Running = dict[Workflow, list[Step]]
 
 
 def running_steps(state: StateMachine) -> Running:

@@ -1,7 +1,5 @@
 """The errors for refused checkpoints and messages."""
 
-from __future__ import annotations
-
 from timeball.client.errors import (
     INBOX_FULL,
     Conflict,

@@ -5,19 +5,14 @@ workflows have no version in the state, so the leader checks them, just before i
 Conditional writes take turns, so of two that rest on the same view only one takes effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from timeball.client.errors import PreconditionFailed
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.parsing.preconditions import parse_if_match
 
-T = TypeVar("T")
 
-
-async def only_if(
+async def only_if[T](
     call: ApiCall, holds: Callable[[], bool], problem: str, propose: Callable[[], Awaitable[T]]
 ) -> T:
     """Propose if the condition holds. Otherwise raise PreconditionFailed with `problem`.
@@ -31,7 +26,7 @@ async def only_if(
         return await propose()
 
 
-async def if_match(
+async def if_match[T](
     call: ApiCall,
     subject: str,
     version: Callable[[], str | None],

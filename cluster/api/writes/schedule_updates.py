@@ -3,11 +3,9 @@
 A decoded schedule does not show whether a default was written, so the body is read a second time.
 """
 
-from __future__ import annotations
-
 import codecs
 from collections.abc import Collection
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -18,8 +16,6 @@ from timeball.cluster.api.views.schedules import render_timetable
 from timeball.cluster.http.messages import Request
 from timeball.cluster.state.schema.definitions import Interval, Timetable
 from timeball.cluster.wire.timestamps import render_timestamp
-
-Rule = TypeVar("Rule")
 
 
 class _Body(msgspec.Struct):
@@ -86,7 +82,7 @@ def _fits_calendar(every: messages.Every) -> bool:
     return every.interval_ms % DAY_MS == 0 and not getattr(every, "after_end", False)
 
 
-def _in_zone(rule: Rule, zone: str) -> Rule:
+def _in_zone[Rule](rule: Rule, zone: str) -> Rule:
     if isinstance(rule, messages.Cron | messages.CronRule) and rule.time_zone is UNSTATED_ZONE:
         return cast("Rule", replace(rule, time_zone=zone))
     if isinstance(rule, messages.Interval) and rule.months and not rule.time_zone:

@@ -5,8 +5,6 @@ Every loop over steps or edges yields to the event loop when its time slice ends
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import heapq
 import re
 from typing import Final

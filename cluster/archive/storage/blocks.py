@@ -8,18 +8,16 @@ Blocks in id order are therefore in segment order, and a block with a given row 
 that an insert touches only the newest pages however large the archive is.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import struct
 from collections.abc import Iterable, Iterator, Sequence
+from compression import zstd
 from functools import lru_cache
 from itertools import groupby
 from operator import attrgetter
 from typing import NamedTuple
 
 import msgspec
-import zstandard
 
 from timeball.cluster.archive.rows import (
     DEAD,
@@ -30,6 +28,7 @@ from timeball.cluster.archive.rows import (
     WORKFLOW,
     Item,
     Row,
+    compress,
     count_rows,
     decode_rows,
     encode_rows,
@@ -88,8 +87,6 @@ class Blocks:
         self.db = db
         self._budget = budget or IndexBudget()
         self.values = ValueIndex(db)
-        self.compress = zstandard.ZstdCompressor(level=1, write_checksum=True).compress
-        self.decompress = zstandard.ZstdDecompressor().decompress
 
     # Reading.
 
@@ -115,8 +112,8 @@ class Blocks:
         """Decode a block. Raises DamagedBlock."""
         found = self.db.execute("SELECT rows FROM contents WHERE id = ?", (block.id,)).fetchone()
         try:
-            rows = decode_rows(self.decompress(found[0]))
-        except (zstandard.ZstdError, msgspec.DecodeError, TypeError, MemoryError) as error:
+            rows = decode_rows(zstd.decompress(found[0]))
+        except (zstd.ZstdError, msgspec.DecodeError, TypeError, MemoryError) as error:
             raise DamagedBlock(block.id) from error
         if rows[-1].finished_ms > block.last_ms:  # log time was set back since
             for row in rows:
@@ -192,7 +189,7 @@ class Blocks:
         # A pack is a run of encoded successes. One sample row per group has the terms of all.
         samples = [group.row for pack in packs for group in pack.groups]
         terms = terms_of(rows + samples, jobs, recurring)
-        stored = (_pack("I", terms), jobs, self.compress(encode_rows(items)))
+        stored = (_pack("I", terms), jobs, compress(encode_rows(items)))
         size = sum(map(len, stored)) + _BLOCK_BYTES
         size += _POSTING_BYTES * len(terms) + _RUN_BYTES * len(recurring)
         # States above `SKIPPED` mark records of workflows and ended jobs, which are no executions.

@@ -8,8 +8,6 @@ lookups by id. The second abandons a read that takes much CPU time, and the thir
 So expensive reads wait only for each other, and no cost has to be estimated.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

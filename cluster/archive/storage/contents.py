@@ -1,7 +1,5 @@
 """Reads the searchable content of rows from their bodies."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import chain
 

@@ -4,17 +4,15 @@ Only the blocks have checksums, and all indexes derive from them. So each block 
 itself, and a damaged page costs only the blocks that it holds or leads to.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator, Sequence
+from compression import zstd
 from contextlib import suppress
 from heapq import merge
 from pathlib import Path
 from typing import Any
 
 import msgspec
-import zstandard
 
 from timeball.cluster.archive.commands import Evicted, Gap
 from timeball.cluster.archive.rows import CHANGES, REPLAYED, Row, decode_rows, end_of
@@ -23,7 +21,7 @@ from timeball.cluster.archive.storage.database import Progress, load_progress
 
 _DAMAGE = (
     sqlite3.DatabaseError,
-    zstandard.ZstdError,
+    zstd.ZstdError,
     msgspec.DecodeError,
     UnicodeDecodeError,  # SQLite's message quotes damaged text
     TypeError,  # a column has another type, or a row is missing
@@ -64,7 +62,7 @@ class DamagedFile:
         """Return a block's rows; none if it is damaged."""
         with suppress(*_DAMAGE):
             (data,) = self._db.execute("SELECT rows FROM contents WHERE id = ?", [block]).fetchone()
-            rows = decode_rows(zstandard.decompress(data))
+            rows = decode_rows(zstd.decompress(data))
             # A block's id is its first position. A damaged page may lead to another intact block.
             if rows[0].position == block:
                 return rows

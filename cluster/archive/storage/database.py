@@ -5,8 +5,6 @@ that every later release must read. Pieces for peers and backups contain rows, n
 not depend on the tables.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress

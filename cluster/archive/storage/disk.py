@@ -13,8 +13,6 @@ Deleting rows needs a write. So the archive keeps a reserve file, which it delet
 `retention` says what is promised. If only that is left, the journal stops and writes are refused.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """One archive: its connections, and the translation of errors into replies."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sqlite3

@@ -4,8 +4,6 @@ An erasure becomes rows at the last positions of its entry. They are stored and 
 rows of purges, so they also reach an archive for which the state has already forgotten them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ An archive of ordinary size is always indexed. A very busy one is indexed once i
 priority could not do this, because the process that indexes must also keep storing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator

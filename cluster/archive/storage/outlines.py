@@ -5,17 +5,15 @@ block with many results has its outline in `contents`, under the negative of its
 releases do not look. For any other block it is computed when read.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import struct
 from collections.abc import Sequence
+from compression import zstd
 
 import msgspec
-import zstandard
 from msgspec.structs import replace
 
-from timeball.cluster.archive.rows import Row, as_body, decode_rows, encode
+from timeball.cluster.archive.rows import Row, as_body, compress, decode_rows, encode
 
 _LARGE_BYTES = 256
 _STORED_FROM_BYTES = 128 * 1024
@@ -52,7 +50,7 @@ def add(db: sqlite3.Connection, block_id: int, rows: Sequence[Row]) -> int:
     size = sum([len(row.body) for row in rows])
     if size < _STORED_FROM_BYTES or len(data := encode(of(rows))) > size / 2:
         return 0
-    data = zstandard.ZstdCompressor(level=1, write_checksum=True).compress(data)
+    data = compress(data)
     db.execute("INSERT OR REPLACE INTO contents (id, rows) VALUES (?, ?)", (-block_id, data))
     return len(data)
 
@@ -62,6 +60,6 @@ def stored(db: sqlite3.Connection, block_id: int) -> list[Row] | None:
     found = db.execute("SELECT rows FROM contents WHERE id = ?", (-block_id,)).fetchone()
     # Damage here needs no repair, because the reader can compute the outline from the block.
     try:
-        return None if found is None else decode_rows(zstandard.decompress(found[0]))
-    except zstandard.ZstdError:
+        return None if found is None else decode_rows(zstd.decompress(found[0]))
+    except zstd.ZstdError:
         return None

@@ -4,8 +4,6 @@ A search walks the blocks of its rarest term, newest first, and returns a cursor
 its share of blocks.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
@@ -19,7 +17,16 @@ from msgspec.structs import replace
 from timeball.cluster.archive import commands
 from timeball.cluster.archive.commands import Evicted, Found, Gap, Piece, StatisticsPage
 from timeball.cluster.archive.queries import END_MS, DeadGroup, DeadGroups, Filter
-from timeball.cluster.archive.rows import DEAD, JOB_NOMINAL_MS, STEPS, WORKFLOW, Row, encode, end_of
+from timeball.cluster.archive.rows import (
+    DEAD,
+    JOB_NOMINAL_MS,
+    STEPS,
+    WORKFLOW,
+    Row,
+    compress,
+    encode,
+    end_of,
+)
 from timeball.cluster.archive.storage import contents, outlines, statistics, terms, workflows
 from timeball.cluster.archive.storage.blocks import Block, Blocks, by_position, group_dead
 from timeball.cluster.archive.storage.database import load_progress, scalar, transaction
@@ -356,7 +363,7 @@ class ArchiveReader:
             rows.append(row)
             size += len(row.body)
         rows += [row for row in removals if row.position <= through]
-        data = self._blocks.compress(encode(sorted(rows, key=by_position))) if rows else b""
+        data = compress(encode(sorted(rows, key=by_position))) if rows else b""
         if lost is None:
             return Piece(after, through, data)
         return Piece(after, through, rows=data, source="lost", lost_ms=lost.through_ms)

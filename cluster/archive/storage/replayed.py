@@ -5,8 +5,6 @@ replayed in between would be in neither, so an export up to that index still inc
 the letter may have been forgotten, the export fails instead.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -15,8 +15,6 @@ history of a queue that keeps it at least as long as the node would. A shorter l
 history, so it promises none. The node refuses new jobs before promised records fill the archive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice
 

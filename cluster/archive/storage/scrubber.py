@@ -7,8 +7,6 @@ all writes. So the unallocated middle of each leaf page is filled with zeros, wh
 content (https://sqlite.org/fileformat.html#b_tree_pages).
 """
 
-from __future__ import annotations
-
 import sqlite3
 import struct
 

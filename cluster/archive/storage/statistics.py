@@ -6,8 +6,6 @@ histograms, and not percentiles. A *series* is one pair of queue and task. A *sa
 numbers of waiting and leased executions over a span of time; cells keep the highest of those.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence

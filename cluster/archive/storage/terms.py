@@ -3,8 +3,6 @@
 A collision only makes a search decode a block in vain, because every row is checked.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Callable, Sequence

@@ -29,8 +29,6 @@ again, like those of an earlier release and those that `index_budget` had no tim
 only `drop_stale` removes the entries of deleted blocks.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 import struct

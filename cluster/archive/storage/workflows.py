@@ -1,7 +1,5 @@
 """The index of ended workflows: a copy of each one's latest `WORKFLOW` row, by id."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Sequence
 

@@ -9,8 +9,6 @@ is incomplete. Three rules prevent that:
 - A log that is found at the start is written again.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Iterator

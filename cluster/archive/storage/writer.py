@@ -1,12 +1,9 @@
 """Applies the commands that change the archive. Each is one durable transaction."""
 
-from __future__ import annotations
-
 import sqlite3
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, chain, takewhile
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -47,6 +44,7 @@ from timeball.cluster.archive.rows import (
     decode_items,
     decode_rows,
     end_of,
+    exported_rows,
     last_position,
     unpack,
     unpack_recurring,
@@ -73,8 +71,6 @@ from timeball.cluster.archive.storage.index_budget import IndexBudget
 from timeball.cluster.archive.storage.replayed import Replayed
 from timeball.cluster.archive.storage.retention import Retention
 from timeball.cluster.archive.storage.scrubber import Scrubber
-
-T = TypeVar("T")
 
 SEGMENT_ROWS = 512
 SEGMENT_BYTES = 512 * 1024
@@ -433,7 +429,7 @@ class ArchiveWriter:
         gap = next((gap for gap in progress.gaps if gap.after == piece.after), None)
         if gap is None or not gap.after < piece.through <= gap.through:
             return  # a repeat
-        rows = _received(decode_rows, self._blocks.decompress(piece.rows)) if piece.rows else []
+        rows = _received(exported_rows, piece.rows)
         if not gap.counted:
             self._counting.count(rows)
         self._add(rows, live=False)
@@ -468,7 +464,7 @@ class ArchiveWriter:
             row.position: row
             for piece in command.pieces
             if piece.rows
-            for row in _received(decode_rows, self._blocks.decompress(piece.rows))
+            for row in _received(exported_rows, piece.rows)
             if row.position <= through and row.state not in CHANGES
         }
         # Each node gives its own positions to salvaged rows, so compare dead letters by identity.
@@ -489,7 +485,7 @@ class ArchiveWriter:
         gap = next((one for one in progress.lost if one.after <= after < one.through), None)
         if gap is None:
             return  # a repeat
-        rows = _received(decode_rows, self._blocks.decompress(piece.rows)) if piece.rows else []
+        rows = _received(exported_rows, piece.rows)
         self._add([row for row in rows if row.state in CHANGES], live=False)
         records = self._surviving([row for row in rows if row.state not in CHANGES])
         self._drop_salvaged(records)
@@ -624,7 +620,7 @@ def _identity(row: Row) -> tuple[int, int]:
     return row.job, row.nominal_ms
 
 
-def _received(decode: Callable[[bytes], T], data: bytes) -> T:
+def _received[T](decode: Callable[[bytes], T], data: bytes) -> T:
     """Decode the rows of a command. An error in them must not pass for damage to the file."""
     try:
         return decode(data)

@@ -14,8 +14,6 @@ slow the disk or the workers are.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.dispatch.config import DispatchSettings

@@ -5,8 +5,6 @@ An execution that is leased ahead has no lane, so this alone decides whether its
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

@@ -22,8 +22,6 @@ uses that gate. A cost that can never fit waits aside, and blocks no lane.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Final

@@ -5,8 +5,6 @@ batch, room, or the end of a pause. Wherever the first waits, the others find th
 its first lease on, the state keeps the key for it (see `key_holders`).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable
 

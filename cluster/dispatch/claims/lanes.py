@@ -11,12 +11,10 @@ long enough, it waits at a gate of its own. The claim that takes its head gets t
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator
 from heapq import heapify, heappop, heappush, heapreplace
-from typing import Final, TypeAlias
+from typing import Final
 
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.sizes import delivery_bytes
@@ -25,13 +23,13 @@ from timeball.wheel import Timer
 from timeball.wheel.fair_queue import NO_TURN
 from timeball.wheel.rotation import TurnPosition
 
-Needs: TypeAlias = tuple[tuple[str, ...], str]
+type Needs = tuple[tuple[str, ...], str]
 """The tags that a claim must offer, and the task that it must have."""
-Order: TypeAlias = tuple[int, int, int]
+type Order = tuple[int, int, int]
 """The negated priority, the due time and the sequence number. Lower goes first."""
-Precedence: TypeAlias = tuple[int, int]
+type Precedence = tuple[int, int]
 """The urgency and the negated priority. Lower goes first, and equal ones take turns."""
-Rank: TypeAlias = tuple[int, int, TurnPosition, int, int]
+type Rank = tuple[int, int, TurnPosition, int, int]
 """The order of a lane in a `LaneLine`; see `Lane.rank`."""
 _STALE_ALLOWED: Final = 64
 MAX_BATCH_BYTES: Final = 1024 * 1024

@@ -34,8 +34,6 @@ keeps its last claim for a while.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Container, Iterable, Iterator, Sequence
 from heapq import heappop, heappush

@@ -13,8 +13,6 @@ the plain task names. `roster` decides what an execution needs, and what a claim
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final
 

@@ -11,20 +11,17 @@ A claim satisfies a set only if it also has the task of one of its executions. S
 again whenever it gets work of another task.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Collection, Iterable
 from heapq import heappop, heappush
-from typing import TypeAlias
 
 from timeball.cluster.dispatch.claims.waiters import Waiter
 from timeball.cluster.state.model.records import Execution
 from timeball.wheel import NOTHING
 from timeball.wheel.fair_queue import FairQueue
 
-_Tags: TypeAlias = tuple[str, ...]
-_Line: TypeAlias = "OrderedDict[Waiter, None]"
+type _Tags = tuple[str, ...]
+type _Line = OrderedDict[Waiter, None]
 
 
 class OfferIndex:

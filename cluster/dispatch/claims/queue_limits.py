@@ -11,8 +11,6 @@ nor lanes has no state here.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 

@@ -16,8 +16,6 @@ in `without_room`.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -11,8 +11,6 @@ A *holder* may grow beyond the limit of its queue, so that it can end and free r
 near it is to its end, and that of its *family*, in which a holder's children are found at once.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice

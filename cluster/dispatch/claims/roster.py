@@ -21,8 +21,6 @@ A job's app travels in a header of its payload. The node moves it to the job's s
 takes no memory per job and changes no idempotency fingerprint.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import Final, Literal, NamedTuple

@@ -11,8 +11,6 @@ full, and may be running other jobs whenever a place comes free. It would never 
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from timeball.cluster.dispatch.claims.lanes import Gate, Lane, Needs, QueueLanes

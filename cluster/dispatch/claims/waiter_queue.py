@@ -2,14 +2,12 @@
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import islice
 from operator import attrgetter
-from typing import Final, TypeAlias
+from typing import Final
 
 from timeball.cluster.dispatch.claims.offers import OfferIndex
 from timeball.cluster.dispatch.claims.waiters import Listener, Waiter
@@ -17,7 +15,7 @@ from timeball.cluster.state.model.records import Execution
 from timeball.wheel import TimingWheel
 from timeball.wheel.fair_queue import FairQueue
 
-_Group: TypeAlias = OrderedDict[Waiter, None]
+type _Group = OrderedDict[Waiter, None]
 """The claims on one queue that have the same tags and tasks, in order."""
 
 

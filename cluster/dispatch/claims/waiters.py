@@ -6,8 +6,6 @@ which it gets an empty response. A claim stays in line while it has a listener.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.dispatch.leases.tracker import Lease

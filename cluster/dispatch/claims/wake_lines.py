@@ -7,8 +7,6 @@ line, of which only as many are awake as fit. If one cannot use its turn, the ne
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from timeball.cluster.dispatch.claims.lanes import Gate, Lane, LaneLine

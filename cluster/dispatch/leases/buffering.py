@@ -9,8 +9,6 @@ have started.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -5,8 +5,6 @@ interval, however often its worker reports, and the latest report wins. Progress
 already has is not written again.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 

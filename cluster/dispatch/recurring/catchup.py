@@ -21,8 +21,6 @@ Jitter is subtracted from the current time, so all times here are nominal times.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache

@@ -2,8 +2,6 @@
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from timeball.cluster.state.model.counts import remove_from

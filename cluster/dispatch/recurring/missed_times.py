@@ -4,8 +4,6 @@ Both classes have the same interface. `CountedTimes` computes its results for si
 `WalkedTimes` works from an explicit list.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 

@@ -7,8 +7,6 @@ applied, an outage makes the catch-up rule decide about a run that has not been 
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

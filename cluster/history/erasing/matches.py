@@ -5,8 +5,6 @@ erased. A test has three results: True, False, and None if the data that would d
 read. Such a record is not erased, but reported as uncertain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from heapq import nsmallest
 from typing import Final

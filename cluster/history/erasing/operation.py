@@ -1,7 +1,5 @@
 """Builds the operation that erases records, with what the state cannot read from the archive."""
 
-from __future__ import annotations
-
 from timeball.client.messages import RANDOM_ID_PREFIX
 from timeball.cluster.history.erasing.records import Identity, Record, find_all
 from timeball.cluster.services.scope import ScopedCall

@@ -10,8 +10,6 @@
 A record is listed after those that are found through it, so an interrupted erase can be repeated.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator, Container
 from typing import Final

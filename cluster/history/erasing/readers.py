@@ -4,8 +4,6 @@ A replay needs such a copy, so it stays. It comes from a read such as `result()`
 What a checkpoint's function has read is not recorded.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import AsyncIterator, Collection
 from typing import Final
@@ -63,5 +61,5 @@ def _sources_of(checkpoint: Checkpoint) -> Collection[str]:
     try:
         text = msgspec.msgpack.decode(checkpoint.value, type=str)
         return learned.copied_ids(learned.unpacked(text))
-    except (ValueError, zlib.error):  # it closes the log, or is in an object store
+    except ValueError, zlib.error:  # it closes the log, or is in an object store
         return ()

@@ -1,7 +1,5 @@
 """Reads executions with their workflows, from memory or the archive."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable
 from typing import NamedTuple
 

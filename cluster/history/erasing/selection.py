@@ -6,8 +6,6 @@ that have no run. Each of those is matched as a stand-in: an execution that it c
 Each test returns None if its result is open; see `Matcher.decide`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator
 

@@ -57,8 +57,6 @@ committed and no leader is elected, so two voters tolerate no emptied disk. Deci
 alternatives.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Protocol

@@ -11,8 +11,6 @@ A follower also asks if its leader is *stuck*: it is heard, but commits nothing.
 owe its quorum to a node with a full disk, while this follower reaches a majority that can write.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from timeball.cluster.raft.core.bootstrap import Membership

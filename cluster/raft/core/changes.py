@@ -41,8 +41,6 @@ The proof needs the shared node to remember its acknowledgement and its vote. `b
 true when its disk is replaced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -4,8 +4,6 @@ No part imports `Engine`. Each declares a `Host` protocol, which extends one of 
 else it uses. The engine satisfies them all, so the interfaces cost nothing at run time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AbstractContextManager

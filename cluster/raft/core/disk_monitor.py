@@ -6,8 +6,6 @@ transfer again. Writes that failed on a full disk are retried once there is spac
 restart is needed.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Protocol
 

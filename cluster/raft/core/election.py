@@ -5,8 +5,6 @@ A member that hears from a leader refuses to vote against it (Raft dissertation,
 unless that leader requested the election.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection
 

@@ -8,8 +8,6 @@ The engine's parts do not import `Engine`. Each declares a `Host` protocol with 
 rest of the node sees only `raft.interface`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -14,8 +14,6 @@ The round trip is measured on messages with little ahead of them. It includes th
 so a slow disk or a long distance widens the window; only a queue narrows it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 QUEUE_S = 0.2

@@ -12,8 +12,6 @@ still leads. A *notice* is an append that only announces a commit, and needs no 
 that is too far behind for the leader's log gets a snapshot, in chunks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable

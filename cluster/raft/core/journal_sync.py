@@ -18,8 +18,6 @@ If the disk hangs for a second, the loop blocks too. The node then goes silent, 
 leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -16,8 +16,6 @@ without waiting for replies, and *installs* a snapshot if it needs compacted one
   with its earlier disk, so it counts for nothing until the leader *admits* it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -18,8 +18,6 @@ whatever its log says, because the log may be behind. It accepts a peer that it 
 that peer authenticates.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Protocol
 

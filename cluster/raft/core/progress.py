@@ -9,8 +9,6 @@ tracker. An acknowledgement never moves `next` back. Only a rejection, a timeout
 does.
 """
 
-from __future__ import annotations
-
 import enum
 
 from timeball.cluster.raft.core.flow_control import SendWindow

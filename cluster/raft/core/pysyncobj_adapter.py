@@ -12,8 +12,6 @@ modules of this package, because the library's versions can lose acknowledged wr
 test pins the library's version, the hash of its source, and every private name used below.
 """
 
-from __future__ import annotations
-
 import _socket
 import socket
 from abc import ABC, abstractmethod

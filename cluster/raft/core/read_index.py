@@ -15,8 +15,6 @@ One round is in flight at a time, and reads that arrive meanwhile share the next
 messages are lost, the following heartbeats carry its number too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -11,8 +11,6 @@ Request numbers start at a random value after every restart, so a reply to the p
 ignored. A deposed leader fails its own reads at once, and other nodes retry with the next leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Protocol

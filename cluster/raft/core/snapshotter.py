@@ -7,8 +7,6 @@ in another thread, so that a journal sync never waits behind much snapshot data.
 Members take turns without coordination: each takes its snapshots at a different log offset.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine

@@ -11,8 +11,6 @@ threshold, so the state does not flap. The file system's figure may not apply to
 A full node grants no vote, and only reports that it is alive. Running out of inodes counts as full.
 """
 
-from __future__ import annotations
-
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.interface import DiskState
 

@@ -7,8 +7,6 @@ succeeds without them, also in another process. Only a full disk is recoverable,
 anything relies on the write (see `raising_disk_full`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

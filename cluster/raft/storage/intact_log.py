@@ -4,8 +4,6 @@ That is a valid snapshot, or the empty state, and the entries that follow it wit
 without peers commits every entry that it writes, so each such part ends in a state that it had.
 """
 
-from __future__ import annotations
-
 import errno
 import re
 from collections.abc import Iterator

@@ -1,15 +1,13 @@
 """The thread that does journal I/O, one task at a time, and its interface."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable
 from queue import SimpleQueue
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
-Work: TypeAlias = Callable[[], None]
-Ended: TypeAlias = Callable[[Exception | None], None]
+type Work = Callable[[], None]
+type Ended = Callable[[Exception | None], None]
 """Receives the exception that a task raised, or None on success."""
 
 

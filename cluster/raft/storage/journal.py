@@ -37,8 +37,6 @@ again. `read` verifies them and never returns a bad one. A segment found to be c
 more records, and is deleted as soon as a snapshot covers it.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import struct

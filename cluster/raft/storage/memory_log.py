@@ -1,7 +1,5 @@
 """Log entries, and the part of the log that is kept in memory."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 
 import msgspec

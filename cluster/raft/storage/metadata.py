@@ -4,8 +4,6 @@ The file is replaced atomically: it is written under a temporary name, synced an
 the directory is synced. A vote must not be sent before `save` has returned (Raft, figure 2).
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping
 from contextlib import closing
@@ -138,7 +136,7 @@ class MetadataStore:
         """Whether this is the readable directory of `node`, and it was removed. Changes nothing."""
         try:
             return FILE in self._disk.names(self._directory) and self.load("", node).removed
-        except (OSError, Corrupted, Misconfigured):
+        except OSError, Corrupted, Misconfigured:
             return False
 
     def _decode(self, raw: bytes) -> Metadata:

@@ -13,8 +13,6 @@ with ENOSPC. That is harmless for zeros. For data it is always fatal, because th
 already durable.
 """
 
-from __future__ import annotations
-
 from timeball.cluster.raft.errors import DiskFull
 from timeball.cluster.raft.storage.filesystem import DiskFile, raising_disk_full
 

@@ -1,7 +1,5 @@
 """Reads a data directory that may be damaged, and changes none of its files."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing

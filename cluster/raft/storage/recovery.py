@@ -5,8 +5,6 @@ the survivor had not received are lost, even acknowledged ones, so this never ha
 All nodes must be stopped; their directories are locked during the recovery.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from itertools import chain

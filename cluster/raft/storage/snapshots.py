@@ -14,8 +14,6 @@ leader sends the file unchanged, in pieces, and the receiver verifies all of it.
 If the cluster's members have ever changed, the first chunk holds them.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress

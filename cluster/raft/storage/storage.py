@@ -30,8 +30,6 @@ batch, periodically (`mark_after_s`), and at shutdown. It is lowered before a co
 and cleared before a snapshot replaces the log.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Mapping
 from pathlib import Path

@@ -5,12 +5,10 @@ message is a ping. Handshake frames and frames inside TLS have no MAC. Peers aut
 shared secret (`handshake`) or with certificates (`tls`); the first byte of a connection says which.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable
-from typing import Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 import msgspec
 
@@ -32,14 +30,13 @@ from timeball.cluster.raft.transport.tls import FIRST_BYTE, PeerTls, TlsStream
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
-_T = TypeVar("_T")
 
 
 def _frame(content: bytes, mac: bytes = b"") -> bytes:
     return (len(mac) + len(content)).to_bytes(4, "big") + mac + content
 
 
-def _decode(raw: bytes | memoryview, kind: type[_T]) -> _T:
+def _decode[T](raw: bytes | memoryview, kind: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(raw, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:

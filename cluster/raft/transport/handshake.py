@@ -17,8 +17,6 @@ are detected, and a broadcast is hashed only once. This
 protocol does not encrypt; `tls` replaces it when TLS is configured.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 

@@ -1,7 +1,5 @@
 """The interface between consensus and the network that carries its messages."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from timeball.cluster.raft.members import Members

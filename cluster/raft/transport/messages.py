@@ -3,8 +3,6 @@
 Fields are positional on the wire: add new ones at the end, with a default.
 """
 
-from typing import TypeAlias
-
 import msgspec
 
 from timeball.cluster.raft.interface import MemberStatus
@@ -219,7 +217,7 @@ class RemovalNotice(msgspec.Struct, frozen=True, array_like=True, tag=18):
 
 # An older release closes the connection on a tag that it does not know. So a new message is sent
 # only to a peer that has shown support for it, as in its `Introduction`.
-Message: TypeAlias = (
+type Message = (
     PreVoteRequest
     | PreVoteReply
     | VoteRequest

@@ -11,8 +11,6 @@ since it may have missed that node's addition. A certificate from before its nam
 size.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random
@@ -353,7 +351,6 @@ class TcpNetwork:
         _names.expire(host, port)
         for info in addresses:
             try:
-                # Not wait_for, which may lose a cancellation (Python 3.11).
                 async with asyncio.timeout(limit_s):
                     await loop.create_connection(
                         lambda: PeerConnection(self, peer), _names.numeric_host(info), port

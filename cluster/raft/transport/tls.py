@@ -9,8 +9,6 @@ Once TLS is established, each side sends a `Hello` and checks that the other's c
 to the node named in it. The shared secret is not used, and frames carry no MAC of their own.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 from typing import Protocol

@@ -4,8 +4,6 @@ The text is built from the parsed values, so it says what runs, also where the e
 `*/45` is minutes 0 and 45, and two restricted day fields are alternatives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from itertools import groupby, product

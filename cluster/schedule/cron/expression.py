@@ -39,8 +39,6 @@ item           where               meaning
 Times are whole seconds of local time, counted as if it were UTC (see `zones`).
 """
 
-from __future__ import annotations
-
 import datetime
 from bisect import bisect_left
 from collections.abc import Iterator

@@ -12,8 +12,6 @@ The rules are those of Debian's cron:
 Times are whole seconds: `instant` is UTC, `wall` is local time (see `zones`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Final

@@ -7,8 +7,6 @@ next, however many there are.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

@@ -9,8 +9,6 @@ expiry (see `model.expiry`), so it ends without a worker too. An execution witho
 nothing to resume, and ends at once.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

@@ -6,8 +6,6 @@ replayed and has died again for another reason is then left alone, and a repeat 
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.state.apply.durable import replays, successors, tables

@@ -8,8 +8,6 @@ It is an ordinary cancellation with the reason `DEADLINE_EXCEEDED`: children are
 clean-up gets its own time, and an attempt that succeeds before it can be stopped counts.
 """
 
-from __future__ import annotations
-
 from timeball.cluster.state.apply import cancellation, jobs, timetables, waits
 from timeball.cluster.state.apply.durable.tables import start_deadline
 from timeball.cluster.state.model.records import DEADLINE_EXCEEDED, Execution

@@ -11,8 +11,6 @@ it. Keys are ordered by job id, so such a key takes an unused id.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from timeball.cluster.state.apply import budget
 from timeball.cluster.state.apply.durable.tables import start_deadline
 from timeball.cluster.state.apply.queues import is_draining

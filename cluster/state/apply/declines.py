@@ -5,8 +5,6 @@ due from its first decline on, so that a new leader knows how long it has waited
 it next is the leader's choice; see `dispatch.declines`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.state.apply import leases

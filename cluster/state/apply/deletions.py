@@ -2,8 +2,6 @@
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from timeball.cluster.state.apply import cancellation
 from timeball.cluster.state.apply.executions import touch_shared_line
 from timeball.cluster.state.apply.jobs import cancel_job

@@ -6,8 +6,6 @@ whenever the leader would have had something to decide: an order, a turn at a li
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import leases

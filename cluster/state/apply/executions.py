@@ -5,8 +5,6 @@ The rules of the operations decide which move to make. They change an execution'
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.state.apply import notification_counts, reactions, run_definitions

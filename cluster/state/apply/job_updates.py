@@ -7,8 +7,6 @@ and planned again.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

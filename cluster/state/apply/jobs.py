@@ -19,9 +19,7 @@ A test of `store.level` keeps a newer rule off until all nodes know it, so their
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
-from typing import Final, TypeAlias
+from typing import Final
 
 from msgspec.structs import astuple, replace
 from mypy_extensions import mypyc_attr
@@ -81,7 +79,7 @@ _CREATED: Final = CreateStatus.CREATED
 _INVALID: Final = Created(CreateStatus.INVALID, 0, 0)
 _KEYS_FULL: Final = Created(CreateStatus.KEYS_FULL, 0, 0)
 _WINDOWS_FULL: Final = Created(CreateStatus.WINDOWS_FULL, 0, 0)
-_Fields: TypeAlias = tuple[
+type _Fields = tuple[
     str,
     bytes,
     int,

@@ -22,8 +22,6 @@ skip the rules for those. A test of `store.level` keeps a newer rule off until a
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import astuple

@@ -16,8 +16,6 @@ job may be edited meanwhile.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import queues

@@ -7,8 +7,6 @@ The death of a child is not counted at once, because its parent may catch the er
 parent has *handled* it when it stores a further checkpoint, or succeeds.
 """
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 
@@ -49,7 +47,7 @@ def _stems_from_notification(payload: bytes) -> bool:
         return False  # a search of the bytes saves decoding almost every payload
     try:
         return NOTIFICATION_HEADER in msgspec.msgpack.decode(payload, type=_Call).headers
-    except (ValueError, RecursionError):  # a payload can be anything, and a rule must not raise
+    except ValueError, RecursionError:  # a payload can be anything, and a rule must not raise
         return False
 
 

@@ -9,8 +9,6 @@ them: a timer, or the immediate run of a new subscription, has no later run to m
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.state.apply import cancellation

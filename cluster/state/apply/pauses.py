@@ -8,8 +8,6 @@ A lease that it already has goes on. Its worker is notified, and suspends a dura
 next checkpoint.
 """
 
-from __future__ import annotations
-
 from timeball.cluster.state.apply.durable import tables
 from timeball.cluster.state.apply.durable.overdraft import fits_control
 from timeball.cluster.state.model.durable import TABLE_BYTES, warning_bytes

@@ -10,8 +10,6 @@ give theirs back.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

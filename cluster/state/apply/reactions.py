@@ -9,8 +9,6 @@ arguments therefore stay where searches, masks and the object store look for the
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from msgspec import Raw, msgpack
@@ -122,7 +120,7 @@ def _payload(reaction: Reaction, ended: bytes, ending: dict[str, Any]) -> bytes:
     try:
         # The values stay encoded, so the arguments are copied byte for byte.
         call = _decode_map(ended)
-    except (ValueError, RecursionError):  # an update has replaced the call with other data
+    except ValueError, RecursionError:  # an update has replaced the call with other data
         return msgpack.encode(payload)
     for key in _COPIED:
         if key in call:

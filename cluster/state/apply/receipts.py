@@ -7,8 +7,6 @@ first outcome. Creates, triggers and claims have their own caches (see `dedup`).
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

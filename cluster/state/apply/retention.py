@@ -14,8 +14,6 @@ its window, and a request id at least while its client may retry. New work is re
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.state.apply import notification_counts

@@ -11,8 +11,6 @@ the `rewind` method of its record, which the archive uses too.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

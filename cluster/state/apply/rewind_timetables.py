@@ -8,8 +8,6 @@ result looks like the end of an outage, so the job's catch-up rule covers what w
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

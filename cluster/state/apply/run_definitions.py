@@ -7,8 +7,6 @@ edits share one `Definition`, in `Recurrence.begun`.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from timeball.cluster.state.model.records import ExecutionState, Job, Recurrence

@@ -5,8 +5,6 @@ old job, as do those with a pause or a message. If a worker has created the new 
 have counted the times since then.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply.executions import add_execution, complete_if_idle, skip_occurrence

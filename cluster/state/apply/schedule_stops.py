@@ -4,8 +4,6 @@ A stopped schedule keeps its job, its record and its pause. Its times pass as in
 code that declares it again ends that.
 """
 
-from __future__ import annotations
-
 from timeball.cluster.state.apply.executions import skip_occurrence
 from timeball.cluster.state.apply.schedule_moves import is_movable
 from timeball.cluster.state.apply.timetables import end_stop, find_timetable, reset_to_present

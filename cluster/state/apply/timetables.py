@@ -11,8 +11,6 @@ how long they are kept. See decision 0018.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import astuple

@@ -5,8 +5,6 @@ The key has had no effect, so the same request must be able to create the work a
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from timeball.cluster.state.model.records import Execution, ExecutionState, Outcome
 from timeball.cluster.state.model.workflows import ACTIVE, WAITING, Workflow
 from timeball.cluster.state.schema.feature_levels import UNUSED_KEYS

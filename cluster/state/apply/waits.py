@@ -7,8 +7,6 @@ a concurrency key, a named limit or a lack of room is known only to the leader.
 Every end passes `executions._wake_waiters`.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterator
 from typing import Final, NamedTuple

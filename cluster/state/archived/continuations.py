@@ -4,8 +4,6 @@ The leader chooses what the new table has (`history.continuations`), because the
 only in its archive. A large table is staged like the record of a dead letter.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from timeball.cluster.state.apply import budget, jobs

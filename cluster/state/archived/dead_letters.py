@@ -13,8 +13,6 @@ A durable letter comes with the children that it resumes, and a workflow's retry
 Every archive removes a letter when it sees the `REPLAYED` or `PURGED` event.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Final
 

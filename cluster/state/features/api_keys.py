@@ -3,8 +3,6 @@
 A revoked or expired key stays listed until a new key takes its name or needs its place.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from timeball.cluster.state.hooks import Feature, Section

@@ -8,8 +8,6 @@ Only what is in effect, or what the caller may put into effect, is recorded, so 
 worker's key no further rights.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply.durable.overdraft import fits_control

@@ -9,8 +9,6 @@ A restore has two entries. Every node must compute the same restored state, so t
 the present time. The new leader adds the second.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec.structs import replace

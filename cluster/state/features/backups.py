@@ -1,7 +1,5 @@
 """When a backup was last stored. Only the client that stored it knows, so it confirms that."""
 
-from __future__ import annotations
-
 from timeball.cluster.state.hooks import Feature, Section
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import ConfirmBackup

@@ -5,8 +5,6 @@ the number of running jobs can only fall. The time for a clean-up that waits sta
 nothing could make up for it later. All else goes on as if the workers were away.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from timeball.cluster.state.hooks import Feature, Section

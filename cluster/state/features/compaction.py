@@ -14,8 +14,6 @@ A queue's limit spares what another record in memory needs for its replay or ret
 that learns of it from a snapshot (`maintenance.compaction`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain, islice
 from typing import Final

@@ -4,8 +4,6 @@ The leader decides which declaration wins, because that depends on which workers
 rules only make sure that the decision was based on the current state.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply.deletions import cancel_jobs

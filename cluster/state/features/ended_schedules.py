@@ -1,7 +1,5 @@
 """The snapshot section of the schedules that have ended; see `indexes.ended_schedules`."""
 
-from __future__ import annotations
-
 from timeball.cluster.state.hooks import Feature, Section
 from timeball.cluster.state.model.records import Job, JobRecord
 from timeball.cluster.state.model.schedule_records import rewind_record

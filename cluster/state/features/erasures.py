@@ -5,8 +5,6 @@ What prevents a second run stays: request ids, receipts, a schedule's history, a
 idempotency keys and of message ids.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -4,8 +4,6 @@ It has no operation of its own. It comes with `Lead` and `RaiseLevel`, so that n
 between the start of a new or restored cluster and its identity.
 """
 
-from __future__ import annotations
-
 from timeball.cluster.state.hooks import Feature, Section
 from timeball.cluster.state.schema.feature_levels import IDENTITIES
 from timeball.cluster.state.schema.settings import Identity

@@ -1,7 +1,5 @@
 """Declaring, configuring, holding and deleting named limits. `apply.limit_usage` enforces them."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply.durable.overdraft import fits_control

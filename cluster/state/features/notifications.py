@@ -4,8 +4,6 @@ No limit of the cluster or of a queue refuses such a job, because the limit may 
 Instead a rule has at most one notification and one test on their way.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

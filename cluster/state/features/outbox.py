@@ -22,8 +22,6 @@ has refused the row for good, which is reported. A relay sees only committed row
 leaves nothing.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Creates the jobs of the reactions that `apply.reactions` has recorded (decision 0052)."""
 
-from __future__ import annotations
-
 from timeball.cluster.state.apply.jobs import create_accepted
 from timeball.cluster.state.apply.reactions import owe
 from timeball.cluster.state.hooks import Feature, Section

@@ -7,8 +7,6 @@ written before a deploy must still apply after it.
 A schedule that has had its last time only moves, so that its unfinished runs find a worker.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import budget, run_definitions

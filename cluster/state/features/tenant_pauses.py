@@ -1,7 +1,5 @@
 """The pauses of tenants. Only their names are stored; see `Store.is_held_by_tenant`."""
 
-from __future__ import annotations
-
 from timeball.cluster.state.hooks import Feature, Section
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.bounds import MAX_KEY_CHARS, MAX_PAUSED_TENANTS

@@ -5,8 +5,6 @@ A worker is identified only by the name that it claims with. An instruction is r
 leave nothing behind.
 """
 
-from __future__ import annotations
-
 from timeball.cluster.state.apply.durable.pins import is_version
 from timeball.cluster.state.hooks import Feature, Section
 from timeball.cluster.state.schema import bounds, feature_levels

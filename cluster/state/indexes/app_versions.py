@@ -1,7 +1,5 @@
 """The order in which the versions of each app were deployed, and what the latest ones declare."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace

@@ -7,12 +7,10 @@ of other entries would erase them all. Each dropped entry is counted in the summ
 Below the feature level `AUDITED_DROPS`, it drops the oldest entry of the largest actor, uncounted.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 from operator import attrgetter
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -30,23 +28,22 @@ _ID: Final = attrgetter("id")
 _ROUTINE_PART: Final = 8
 _MAX_NAMES: Final = 8
 """A summary lists up to this many actors, and as many queues."""
-_Key = TypeVar("_Key", str, tuple[str, str])
 
 
-class _Groups(Generic[_Key]):
+class _Groups[Key: (str, tuple[str, str])]:
     """Entries by a key, oldest first, and the bytes of each group. No group is empty."""
 
     def __init__(self) -> None:
-        self.entries: dict[_Key, list[AuditEntry]] = {}
+        self.entries: dict[Key, list[AuditEntry]] = {}
         self.size = 0
-        self._sizes: dict[_Key, int] = {}
+        self._sizes: dict[Key, int] = {}
 
-    def add(self, key: _Key, entry: AuditEntry, size: int) -> None:
+    def add(self, key: Key, entry: AuditEntry, size: int) -> None:
         self.entries.setdefault(key, []).append(entry)
         self._sizes[key] = self._sizes.get(key, 0) + size
         self.size += size
 
-    def remove(self, key: _Key, entry: AuditEntry, size: int) -> None:
+    def remove(self, key: Key, entry: AuditEntry, size: int) -> None:
         group = self.entries[key]
         del group[bisect_left(group, entry.id, key=_ID)]
         self._sizes[key] -= size

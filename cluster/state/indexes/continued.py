@@ -4,8 +4,6 @@ The original may be only in the archives, which the state cannot change. So the 
 idempotency key of the new job, under a name that no client can send.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys

@@ -7,16 +7,14 @@ only if dead letters were replayed. The table is sharded, as in `dedup`.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
-from typing import Final, TypeAlias
+from typing import Final
 
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.definitions import Options
 
 _SHARDS: Final = 64
-LineName: TypeAlias = tuple[str, str, bytes]
+type LineName = tuple[str, str, bytes]
 
 
 class _Line:

@@ -8,10 +8,8 @@ the same entry. The choice of dict depends on the process's string hashing; noth
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Iterator
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from librt.strings import BytesWriter, read_i64_le, write_i64_le
 from mypy_extensions import mypyc_attr
@@ -133,9 +131,6 @@ class Receipt(Remembered):
         return 2 * _RECORD_BYTES + texts + len(self.recorded.verdict)
 
 
-R = TypeVar("R", bound=Remembered)
-
-
 def _keeping_hashes() -> dict[str, Any]:
     """Return an empty dict that stores the hashes of its keys.
 
@@ -147,7 +142,7 @@ def _keeping_hashes() -> dict[str, Any]:
     return shard
 
 
-class DedupCache(Generic[R]):
+class DedupCache[R: Remembered]:
     """Records by key, evicted oldest first."""
 
     def __init__(self) -> None:

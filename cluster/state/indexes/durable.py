@@ -2,8 +2,6 @@
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from heapq import heappush
 from typing import NamedTuple
 

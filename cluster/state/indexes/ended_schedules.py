@@ -6,8 +6,6 @@ its job is cancelled or erased, or when another takes the name. Once the schedul
 also dropped for lack of memory, or if it has no owner.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import OrderedDict
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The latest erasures, from which every archive learns what to delete."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator
 from operator import attrgetter

@@ -7,20 +7,16 @@ iterator, so that a taken item can be removed from it: an execution may hold man
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterator
 from itertools import islice
-from typing import Any, Final, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 _BLOCK: Final = 64
 """Items per block."""
 
 
-class Fifo(Generic[T]):
+class Fifo[T]:
     """Items in the order in which they were appended, taken from the left."""
 
     def __init__(self) -> None:
@@ -109,7 +105,7 @@ class Fifo(Generic[T]):
         return items
 
 
-def _read(blocks: list[list[T]], start: int, end: int) -> Iterator[T]:
+def _read[T](blocks: list[list[T]], start: int, end: int) -> Iterator[T]:
     # Each block is popped as it is read, so that a slow reader keeps no taken items alive.
     blocks.reverse()
     while len(blocks) > 1:

@@ -12,8 +12,6 @@ because replaying a dead letter must hold it again.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from hashlib import blake2b

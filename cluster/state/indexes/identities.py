@@ -16,8 +16,6 @@ the key from the delivery, and derive those of checkpoints and transactions from
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

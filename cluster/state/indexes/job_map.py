@@ -7,8 +7,6 @@ the same entry.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterator
 from typing import Final

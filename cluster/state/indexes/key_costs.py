@@ -10,8 +10,6 @@ A queue's `max_bytes` leaves keys out, because operators have chosen it for the 
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from mypy_extensions import mypyc_attr

@@ -6,16 +6,14 @@ waiting for them. A descendant may hold the key in turn, against the others with
 So a holder and its descendants wait only for leases, or for holders that do not wait for them.
 """
 
-from __future__ import annotations
-
-from typing import Final, TypeAlias
+from typing import Final
 
 from timeball.cluster.state.model.counts import discard_from, remove_from
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.feature_levels import KEY_RIGHTS
 
-_Identity: TypeAlias = tuple[int, int]
-KeyRight: TypeAlias = tuple[int, int] | None
+type _Identity = tuple[int, int]
+type KeyRight = tuple[int, int] | None
 """What an execution's claim to its key rests on: `OWN`, the identity of its lender, or nothing."""
 OWN: Final = (0, 0)
 

@@ -1,7 +1,5 @@
 """Names and recurring jobs in the order of their lists, so that a page does not sort them all."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator
 

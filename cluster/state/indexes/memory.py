@@ -11,8 +11,6 @@ Sizes come from `model.sizes`, so they are equal on every node and after a snaps
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.state.model.counts import QueueCounts

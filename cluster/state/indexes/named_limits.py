@@ -15,8 +15,6 @@ takes no memory, and never allows more than the rate.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from heapq import heapify, heappop, heappush
 from typing import Any, Final, NamedTuple

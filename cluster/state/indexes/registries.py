@@ -1,7 +1,5 @@
 """The small collections of the state that count their own bytes for the memory budget."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator
 from typing import Final

@@ -7,8 +7,6 @@ name wait for each other (see `model.timetables`), and a delete cancels them all
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from bisect import insort
 
 from timeball.cluster.state.model.records import NO_ROUNDS, Job

@@ -7,8 +7,6 @@ A job that has only one attempt gets no next batch.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from math import isqrt
 from typing import Final
 

@@ -2,8 +2,6 @@
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

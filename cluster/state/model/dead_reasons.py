@@ -5,8 +5,6 @@ The strings are stable: the protocol documents them and the dead-letter filters 
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.state.model.records import Attempt, Execution, Outcome

@@ -4,8 +4,6 @@ The table keeps its own indexes and sizes, so a change costs the same however la
 are in `apply.durable`.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Collection, Iterable
 from itertools import dropwhile

@@ -6,8 +6,6 @@ Each execution produces several and most are never read, so they are cheap to re
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterator
 from typing import Final

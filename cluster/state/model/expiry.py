@@ -8,8 +8,6 @@ For a cancelled execution that may clean up, the expiry is the deadline of its c
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.state.model.records import (

@@ -6,8 +6,6 @@ stored as bytes, in a third of the memory. The keys of a short period stay objec
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

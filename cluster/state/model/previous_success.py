@@ -9,8 +9,6 @@ same. A run that is created in the past, as by a backfill, needs `recall_success
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import Final
 

@@ -12,8 +12,6 @@ million keys. A bucket gives back only what has not drained since it was taken.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from mypy_extensions import mypyc_attr

@@ -11,8 +11,6 @@ collector header (`acyclic`). Only the state machine changes a record.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterator, Reversible
 from typing import Any, Final

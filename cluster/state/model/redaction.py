@@ -3,8 +3,6 @@
 Memory and the archive use the same rule.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import Final
 

@@ -4,8 +4,6 @@ A restart keeps the latest replies as checkpoints that are not delivered. "Unans
 stored: it follows from the end or the restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

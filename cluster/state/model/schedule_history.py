@@ -10,8 +10,6 @@ a feature level below 23 has recorded. All-time totals are counted in `Recurrenc
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from timeball.cluster.state.model.records import Job, Recurrence, Runs
 from timeball.cluster.state.schema.bounds import FORMER_TIMETABLES_KEPT, HISTORY_KEPT
 from timeball.cluster.state.schema.definitions import FormerTimetable

@@ -4,8 +4,6 @@ They are derived when they are read, so an upgrade rewrites no schedule, and a c
 at level 18 uses the same code.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from timeball.cluster.state.model.records import NO_IMMEDIATE_RUN, Job, Recurrence

@@ -5,8 +5,6 @@ finishes when no run lies ahead, which may be before its schedule ends. `EndedSc
 the record. The reference states the rules, under "The life of a schedule".
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.state.model import schedule_migration as migration

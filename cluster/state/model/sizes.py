@@ -9,8 +9,6 @@ is summed once per entry.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.state.model.durable import RECORD_BYTES

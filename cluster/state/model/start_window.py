@@ -11,8 +11,6 @@ memory, never allows more, and costs less than 1 % of the rate.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 from typing import Final

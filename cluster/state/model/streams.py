@@ -11,8 +11,6 @@ A chunk's *source* names the checkpoint or the call that has written it. When th
 again, its items are removed by that name, so that the stream does not have them twice.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable

@@ -8,8 +8,6 @@ Its name begins with its *home*, the queue that it was put for. That stays when 
 to another queue, so the next put still finds it.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from msgspec.structs import asdict, replace

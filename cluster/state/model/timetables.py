@@ -13,8 +13,6 @@ are one series. They share their whole line, so that they begin in the order of 
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -6,8 +6,6 @@ the table. The state diagram in the documentation is generated from the table (s
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import enum
 from typing import Final, NamedTuple
 

@@ -9,11 +9,9 @@ A step that has added steps stays *open* for its children until their subgraph h
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import enum
 from collections import deque
-from typing import Final, TypeAlias
+from typing import Final
 
 from timeball.cluster.state.model.expiry import OUT_OF_TIME
 from timeball.cluster.state.model.records import Execution
@@ -56,7 +54,7 @@ CANCEL: Final = 2
 RESET: Final = 3
 """Make the failed steps and their descendants wait again."""
 DROP: Final = 4
-Task: TypeAlias = tuple[int, int, int, int]
+type Task = tuple[int, int, int, int]
 """Work that may span entries: its kind, a subgraph's number, a step, and the items already done."""
 
 _EDGE_BYTES: Final = 16

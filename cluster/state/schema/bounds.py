@@ -6,8 +6,6 @@ They are the same on every node and are therefore part of the replicated rules.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.state.schema import feature_levels

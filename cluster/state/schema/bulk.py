@@ -1,7 +1,5 @@
 """The stored form of a bulk action (decision 0041)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

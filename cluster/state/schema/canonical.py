@@ -1,7 +1,5 @@
 """The canonical form of a job's settings, from which idempotency fingerprints are computed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -5,8 +5,6 @@ Every path into the state uses these same objects, so `is` tells whether a job h
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.state.schema.definitions import KeyRule, Options, RetryPolicy

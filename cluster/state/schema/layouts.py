@@ -1,7 +1,5 @@
 """Helpers for layouts: the structs that give a record's stored fields their order and types."""
 
-from __future__ import annotations
-
 from operator import attrgetter
 from typing import Any
 

@@ -3,7 +3,7 @@
 All structs are positional. Add a field only at the end, with a default.
 """
 
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -18,7 +18,7 @@ MAX_HOLD_MS: Final = 31 * 86_400_000
 PER_TENANT: Final = "timeball:tenant"
 """The key that stands for a job's tenant. The jobs of all tenants can then share their options."""
 
-LimitKey: TypeAlias = tuple[str, str]
+type LimitKey = tuple[str, str]
 """The name of a limit, and one of its keys."""
 
 
@@ -33,7 +33,7 @@ class LimitUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     cost: int = 1
 
 
-Uses: TypeAlias = tuple[LimitUse, ...]
+type Uses = tuple[LimitUse, ...]
 
 
 def for_tenant(uses: Uses, tenant: str) -> Uses:
@@ -152,7 +152,7 @@ class PauseRecord(LimitRecord, frozen=True, tag=5):
     paused_ms: int
 
 
-AnyLimitRecord: TypeAlias = LimitDefinition | OverrideRecord | KeyRecord | LeaseShare | PauseRecord
+type AnyLimitRecord = LimitDefinition | OverrideRecord | KeyRecord | LeaseShare | PauseRecord
 
 
 class Acquisition(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -4,8 +4,6 @@ All structs are positional and frozen. Add a field only at the end, with a defau
 error message and no argument of a job: the leader reads those when it writes a notification.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -10,8 +10,6 @@ A request is an ordinary message. These names give a checkpoint its part in the 
 | receive | `$close` | closes the inbox unless a message is unread, and holds whether it has |
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from typing import Final, NamedTuple

@@ -1,6 +1,6 @@
 """What the workers of a queue can run, stored so that it is known while none is running."""
 
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -12,7 +12,7 @@ APP_TAG: Final = "of-app:"
 LEFTOVER: Final = " (draining)"
 """Follows the task name of an unpinned job that only a draining version can take."""
 
-ProfileKey: TypeAlias = tuple[str, tuple[str, ...], tuple[str, ...]]
+type ProfileKey = tuple[str, tuple[str, ...], tuple[str, ...]]
 
 
 class WorkerProfile(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -4,8 +4,6 @@ All structs are positional. Add a field only at the end, with a default. The lim
 replicated rules, like those in `bounds`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

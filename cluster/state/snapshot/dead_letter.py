@@ -1,7 +1,5 @@
 """One dead execution with its job, in the form in which `ReplayArchived` carries it."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import NamedTuple
 

@@ -16,8 +16,6 @@ other collections are captured at the start, at a cost that does not depend on t
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 import hashlib
 from bisect import bisect_left
 from collections.abc import Generator, Iterable, Iterator, Mapping
@@ -25,7 +23,7 @@ from dataclasses import astuple
 from functools import partial
 from operator import attrgetter
 from struct import Struct as Layout
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 
@@ -54,9 +52,9 @@ BYTES_PER_PIECE = 1_048_576
 _encode = msgspec.msgpack.Encoder().encode
 _ABSENT: Final = b""
 """Saved in place of the record of a job that was put back after the snapshot began."""
-_Sections: TypeAlias = dict[int, Iterable[object]]
+type _Sections = dict[int, Iterable[object]]
 """The fields of the records of each kind, as they were when the snapshot began."""
-_FormerKeys: TypeAlias = dict[int, tuple[KeyName, int]]
+type _FormerKeys = dict[int, tuple[KeyName, int]]
 """By id, the name and `since_ms` of the keys that have changed since a snapshot began."""
 CHUNK_HEAD: Final = Layout(">BBBI")
 # MessagePack's marks of an array of two, and of an array or bytes with a length in four bytes.
@@ -324,7 +322,7 @@ class SnapshotWriter(ChangeListener):
 
     # Reading.
 
-    def _stream(self) -> Generator[bytes, None, None]:
+    def _stream(self) -> Generator[bytes]:
         yield self._header
         counts = dict.fromkeys(self._kinds, 0)
         for batch in _batches(self._sections()):
@@ -339,7 +337,7 @@ class SnapshotWriter(ChangeListener):
                 yield CHUNK_HEAD.pack(_PAIR, kind, _ARRAY_32, len(records)) + data[at:]
         yield _encode((sections.END, list(counts.values())))
 
-    def _records(self) -> Generator[bytes, None, None]:
+    def _records(self) -> Generator[bytes]:
         """Every record, uncut. The parts of a staged letter are one record."""
         # The caller searches the bytes of each record, and would miss a value that is cut in two.
         staged = []
@@ -394,7 +392,7 @@ class SnapshotWriter(ChangeListener):
         del self._executions[job_id]
 
 
-def _each(chunks: list[bytes]) -> Generator[bytes, None, None]:
+def _each(chunks: list[bytes]) -> Generator[bytes]:
     yield from chunks
 
 

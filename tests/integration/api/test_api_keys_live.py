@@ -1,7 +1,5 @@
 """`timeball apikey` against real nodes: turning keys on, and replacing a lost admin key."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """API keys on three real nodes with TLS: forwarding, withdrawals, revocation and logs."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

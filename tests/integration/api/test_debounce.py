@@ -1,7 +1,5 @@
 """Debounced submits to three real nodes while the leader is killed."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

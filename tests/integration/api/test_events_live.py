@@ -1,7 +1,5 @@
 """The event stream of a real cluster: complete and in order, whichever node is killed."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from pathlib import Path

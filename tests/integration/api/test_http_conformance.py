@@ -1,7 +1,5 @@
 """Conformance with RFC 9110, RFC 9112 and the Idempotency-Key draft, on leader and follower."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

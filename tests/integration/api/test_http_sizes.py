@@ -4,8 +4,6 @@ Payloads at their limit and beyond, bodies with and without a length, with a wro
 `Expect: 100-continue`; the same as results and error texts; and none of it moves the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Idempotent creates while the leader is repeatedly killed within 20 ms of them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from pathlib import Path

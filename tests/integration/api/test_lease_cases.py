@@ -1,7 +1,5 @@
 """Leases on real nodes: zombie workers, lost responses, early exits and limits."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

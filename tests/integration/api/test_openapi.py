@@ -8,8 +8,6 @@ the field. Each operation must succeed at least once. The seed is fixed.
 Set `TIMEBALL_OPENAPI_EXAMPLES` for a larger run than the suite's. Counts are printed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -4,8 +4,6 @@ The client is `http.client` and the reference `msgpack` package, as in a worker 
 language. It sends every request to a follower, so that forwarding is covered too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -1,7 +1,5 @@
 """Retries on real nodes: what a policy may be, workers that die, and many dead letters at once."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable

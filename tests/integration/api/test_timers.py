@@ -1,7 +1,5 @@
 """Timers on a real cluster, set and cancelled in adversarial ways."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """Timetables on three real nodes: edits from everywhere at once, and while an occurrence runs."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import random

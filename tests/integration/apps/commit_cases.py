@@ -39,6 +39,7 @@ settings.configure(
 )
 django.setup()
 
+import django.tasks as api  # noqa: E402
 from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async  # noqa: E402
 from django import test  # noqa: E402
 from django.contrib.contenttypes.models import ContentType as Row  # noqa: E402
@@ -64,7 +65,6 @@ from timeball.client import (  # noqa: E402
 )
 from timeball.client.testing import ImmediateCluster, RecordingCluster, SyncVirtualCluster  # noqa: E402
 
-api = __import__("django_tasks" if django.VERSION < (6,) else "django.tasks", fromlist=["task"])
 app = App("shop")
 orders = Row.objects.filter(app_label="shop")
 DAILY = Cron("0 7 * * *", "UTC")

@@ -1,12 +1,9 @@
 """The Django backend in a real project, with the backport and with Django's own `django.tasks`."""
 
-import os
 import sys
 from pathlib import Path
 
 import pytest
-
-from support.building import python_with_django_6
 
 PROJECT = Path(__file__).with_name("django_project")
 
@@ -14,17 +11,17 @@ PROJECT = Path(__file__).with_name("django_project")
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("api", ["django_tasks", "django.tasks"])
 def test_backend_passes_the_django_task_backend_contract(api, start, database, tmp_path):
-    python, path = python_with_django_6(tmp_path) if api == "django.tasks" else (sys.executable, [])
     variables = {
-        "PYTHONPATH": os.pathsep.join(map(str, [PROJECT, *path])),
+        "PYTHONPATH": str(PROJECT),
+        "TASKS_API": api,
         "DJANGO_SETTINGS_MODULE": "settings",
         "DATABASE": database,
         "QUEUE": api,
         "STORE": str(tmp_path / "store"),
     }
     command = ("-m", "django", "timeball_worker", "--concurrency=1", "--name=django-worker")
-    worker = start(python, *command, TIMEBALL_STORE=variables["STORE"], **variables)
-    contract = start(python, PROJECT / "contract.py", **variables)
+    worker = start(sys.executable, *command, TIMEBALL_STORE=variables["STORE"], **variables)
+    contract = start(sys.executable, PROJECT / "contract.py", **variables)
     assert contract.wait() == 0, contract.log.read_text()
     assert "Ran 26 tests" in contract.log.read_text()
     worker.terminate()

@@ -22,7 +22,7 @@ TASKS = """
 from django.db import connection
 from timeball.client import Every, on_startup, task as timeball_task
 from shop.models import Order
-from django_tasks import task
+from django.tasks import task
 
 @on_startup
 def create_table():
@@ -115,7 +115,7 @@ def test_worker_refuses_to_relay_beside_sqlite_transactions_that_cannot_wait(pro
 CALLED_TASKS = """
 from datetime import date
 from django.db import transaction
-from django_tasks import task
+from django.tasks import task
 from timeball.client import App
 from timeball.client.django import limited
 

@@ -26,10 +26,7 @@ settings.configure(
 )
 django.setup()
 from django.db import transaction
-if django.VERSION >= (6,):
-    from django.tasks import task, task_backends
-else:
-    from django_tasks import task, task_backends
+from django.tasks import task, task_backends
 
 @task
 def review(): ...

@@ -5,8 +5,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import django
-
 from support import samples
 from support.building import ROOT
 
@@ -70,9 +68,6 @@ def output_of_python(*arguments, cwd):
 
 def test_the_project_of_the_django_guide_sends_its_mails(tmp_path):
     files = samples.files_of(ROOT / "docs/guides/django.md")
-    if django.VERSION < (6,):  # as the guide says
-        files["mysite/settings.py"] += 'INSTALLED_APPS += ["django_tasks"]'
-        files["shop/tasks.py"] = files["shop/tasks.py"].replace("django.tasks", "django_tasks")
     samples.save(files, tmp_path)
     shell = ("-m", "django", "shell", "--settings=mysite.settings", "--pythonpath=.")
     output = output_of_python(*shell, "-c", PLACE_ORDER, cwd=tmp_path)

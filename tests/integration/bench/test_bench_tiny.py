@@ -1,7 +1,5 @@
 """A tiny run of every benchmark completes without violations. No speed is asserted."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

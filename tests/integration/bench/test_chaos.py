@@ -1,7 +1,5 @@
 """`timeball bench chaos` passes on a healthy cluster and detects a faulty one."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

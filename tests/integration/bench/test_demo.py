@@ -1,7 +1,5 @@
 """The demo, run as its users run it: a process that must prove every promise."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

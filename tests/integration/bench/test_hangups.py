@@ -1,7 +1,5 @@
 """A tiny `timeball bench hangups` leaves nothing behind. No speed is asserted."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

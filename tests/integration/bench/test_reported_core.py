@@ -1,7 +1,5 @@
 """A node reports its core in the log, the metrics and the cluster status."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

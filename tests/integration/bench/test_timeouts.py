@@ -1,7 +1,5 @@
 """A benchmark that runs out of time says what it waited for."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

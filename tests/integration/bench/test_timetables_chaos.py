@@ -1,7 +1,5 @@
 """A short `timeball bench timetables`: the leader fails just as recurring jobs fire."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -69,7 +69,7 @@ async def test_large_values_survive_kills_and_are_deleted_after_retention(
                 while number not in jobs:
                     try:
                         jobs[number] = await once.submit(client, number, data)
-                    except (Unavailable, OutcomeUnknown):  # the outage outlasted a short `keep`
+                    except Unavailable, OutcomeUnknown:  # the outage outlasted a short `keep`
                         await asyncio.sleep(0.1)
 
         async def check(number):

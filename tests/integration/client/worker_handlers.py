@@ -46,7 +46,7 @@ def square(number):
 
 
 def square_in_pool(context):
-    with multiprocessing.Pool(2) as pool:  # from Python 3.14, through a fork server
+    with multiprocessing.Pool(2) as pool:  # through a fork server
         return pool.map(square, context.payload)
 
 

@@ -1,7 +1,5 @@
 """The audit log of real nodes across a failover and a restart, and `timeball audit`."""
 
-from __future__ import annotations
-
 import asyncio
 import csv
 import io

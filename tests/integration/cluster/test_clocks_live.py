@@ -1,7 +1,5 @@
 """Real node processes whose wall clocks are set ten years ahead."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import struct

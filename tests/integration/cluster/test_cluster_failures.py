@@ -1,7 +1,5 @@
 """Nodes that are killed, suspended, corrupted or misconfigured, as clients see them."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal
@@ -57,7 +55,7 @@ async def post_until_answered(
             for url in urls:
                 try:
                     status, answer = await post(session, url + path, body)
-                except (aiohttp.ClientError, TimeoutError):
+                except aiohttp.ClientError, TimeoutError:
                     continue
                 if status < 500:
                     return status, answer
@@ -82,7 +80,7 @@ async def test_killing_all_nodes_under_load_loses_nothing_acknowledged(
                 number += 1
                 try:
                     status, answer = await post(session, f"{url}/v1/jobs/batch", {"jobs": jobs})
-                except (aiohttp.ClientError, TimeoutError):
+                except aiohttp.ClientError, TimeoutError:
                     continue
                 if status == 200:
                     for name, result in zip(names, answer["results"], strict=True):

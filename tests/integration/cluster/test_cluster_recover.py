@@ -1,7 +1,5 @@
 """`timeball recover` on the disk of a real node that had lagged."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator

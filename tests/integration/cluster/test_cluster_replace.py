@@ -1,7 +1,5 @@
 """Wiped disks on real nodes: one is refilled, and two do not bootstrap a new cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sys
@@ -53,7 +51,7 @@ class Load:
                         if answer.status == 200:
                             results = msgpack.decode(await answer.read())["results"]
                             self.acknowledged += [result["job_id"] for result in results]
-                except (aiohttp.ClientError, TimeoutError):
+                except aiohttp.ClientError, TimeoutError:
                     await asyncio.sleep(0.01)
 
     async def more(self, count: int = 200) -> None:

@@ -1,7 +1,5 @@
 """Real nodes on file systems of a few megabytes, filled up and freed again."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

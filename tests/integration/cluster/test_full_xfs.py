@@ -1,7 +1,5 @@
 """A real node restarts on a full XFS, which creates not even an empty file, and on a full ext4."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

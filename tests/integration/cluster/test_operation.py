@@ -3,8 +3,6 @@
 `tests/raft/` asserts the times, the throughput and the absence of elections, in virtual time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal
@@ -61,7 +59,7 @@ class Asking:
                 timeout=aiohttp.ClientTimeout(total=timeout_s),
             ) as answer:
                 status, content = answer.status, msgspec.msgpack.decode(await answer.read())
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             status, content = 0, None
         if status == 0 or status >= 500:
             self._at += 1

@@ -59,7 +59,7 @@ class Caller:
         try:
             async with self.session.request("POST" if body else "GET", url, **options) as response:
                 return await response.text() if response.ok else None
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return None
 
     async def submit(self):

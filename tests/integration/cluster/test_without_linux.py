@@ -1,7 +1,5 @@
 """`timeball dev`, `worker --exec` and the reports work in processes without Linux-only calls."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """A private network of machines for each test."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -3,8 +3,6 @@
 No container engine or Kubernetes runs here; see `test_containers`.
 """
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -4,8 +4,6 @@ No container engine runs here. Each container is a set of namespaces with the fi
 variables, mounts, read-only root and host name.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """The files in configs/ pass their platforms' validators, and agree with each other."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

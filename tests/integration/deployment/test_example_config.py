@@ -1,7 +1,5 @@
 """configs/three-nodes.toml forms a secure cluster by the commands in its own header."""
 
-from __future__ import annotations
-
 import re
 import shutil
 

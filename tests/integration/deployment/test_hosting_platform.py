@@ -1,7 +1,5 @@
 """The image runs one node from variables, behind a proxy that ends TLS, and grows to three."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """A node listens on its listen addresses, and starts once a passing fault is over."""
 
-from __future__ import annotations
-
 from support.deployment.files import image_environment
 
 CONFIG = """

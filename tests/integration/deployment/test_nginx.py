@@ -1,7 +1,5 @@
 """The nginx block of the web UI's guide, in a real nginx, carries every legal request."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator

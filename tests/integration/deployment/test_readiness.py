@@ -1,7 +1,5 @@
 """`timeball server` reports to systemd when it has started, and no other node does."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

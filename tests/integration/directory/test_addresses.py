@@ -33,10 +33,8 @@ def own() -> None: print("ran own")
 def of_django() -> None: print("ran of_django")
 """
 DJANGO_SETTINGS = """
-import importlib.util, pathlib, timeball
+import pathlib, timeball
 INSTALLED_APPS = ["timeball.client.django", "shop"]
-if not importlib.util.find_spec("django.tasks"):
-    INSTALLED_APPS.append("django_tasks")
 TASKS = {"default": {"BACKEND": "timeball.client.django.TimeballBackend"}}
 """
 NOWHERE = "http://127.0.0.1:1"

@@ -1,7 +1,6 @@
 """The client, the stops and the log of a real program that has a worker."""
 
 import re
-import sys
 
 import pytest
 
@@ -364,7 +363,6 @@ app.run()
 
 
 @pytest.mark.parametrize("options", ["--master --lazy-apps", ""])
-@pytest.mark.skipif(sys.version_info >= (3, 15), reason="pyuwsgi is installed up to Python 3.14")
 def test_worker_runs_in_uwsgi_that_does_not_fork_after_its_start(product, options):
     site = "app.running().start()\nprint('got', seven.enqueue().result())\napplication = id"
     product.write("wsgi.py", TASKS + site)

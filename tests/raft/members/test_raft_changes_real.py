@@ -59,7 +59,7 @@ class Nodes:
                 for node in [one for one in self.up.values() if one.leading_term]:
                     try:
                         return await getattr(node, method)(*arguments)
-                    except (ChangeRefused, NotLeader, OutcomeUnknown):
+                    except ChangeRefused, NotLeader, OutcomeUnknown:
                         continue
                 await asyncio.sleep(0.01)
 

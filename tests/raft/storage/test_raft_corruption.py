@@ -4,8 +4,6 @@ Whatever a crash can leave is repaired. Anything else is reported with the file 
 refuses to start.
 """
 
-from __future__ import annotations
-
 import errno
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The real disk uses the call that makes data durable on each operating system."""
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The event loop keeps running during a sync, and acknowledges only durable entries."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import threading

@@ -1,7 +1,5 @@
 """The journal returns what was synced, removes a torn tail, and rejects other corruption."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

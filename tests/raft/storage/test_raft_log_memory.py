@@ -3,8 +3,6 @@
 The log behaves as if it were all in memory, but uses a bounded amount.
 """
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

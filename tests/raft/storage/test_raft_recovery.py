@@ -1,7 +1,5 @@
 """A recovery interrupted by a power loss leaves no partial cluster and can be repeated."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Background snapshots: staggering, pacing, failures and concurrent events."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import errno
@@ -499,7 +497,7 @@ class SlowMachine(ListMachine):
         self.steps = [0]
         """Chunks produced per loop iteration."""
 
-    def dump(self) -> Generator[bytes, None, None]:
+    def dump(self) -> Generator[bytes]:
         loop: Any = asyncio.get_running_loop()
         for number in range(400):
             loop.virtual.now += self.chunk_s
@@ -528,7 +526,7 @@ async def test_long_snapshot_under_load_causes_no_election_and_serves_a_lagging_
     cluster[behind].disk.wipe()
     dump, loop = leader.machine.dump, asyncio.get_running_loop()
 
-    def slowly() -> Generator[bytes, None, None]:
+    def slowly() -> Generator[bytes]:
         for chunk in dump():
             loop.virtual.now += 0.002  # type: ignore[attr-defined]
             yield chunk

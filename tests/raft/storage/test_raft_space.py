@@ -1,7 +1,5 @@
 """A disk fills up: no node halts, no acknowledged write is lost, and all recover unaided."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import random
@@ -298,7 +296,7 @@ async def test_disks_that_fill_under_load_lose_nothing_acknowledged(seed: int):
                 number += 1
                 try:
                     leader.consensus.append(b"%d." % number + b"x" * rng.randrange(400))
-                except (DiskFull, NotLeader):
+                except DiskFull, NotLeader:
                     number -= 1
             await asyncio.sleep(0.01)
             longest = max((m.machine.entries() for m in cluster.members.values()), key=len)

@@ -1,7 +1,5 @@
 """Journal, snapshots and metadata agree after any crash; corruption names the file."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A busy leader defers its own sync while followers keep up, and syncs when one does not."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A start relies on nothing that a failed write has left only in the page cache."""
 
-from __future__ import annotations
-
 import copy
 import errno
 import random

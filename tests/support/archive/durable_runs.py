@@ -1,7 +1,5 @@
 """Drives durable executions through the public client, as a worker in any language would."""
 
-from __future__ import annotations
-
 from timeball.client.messages import CheckpointWrite, Failure, Success, Suspension
 
 

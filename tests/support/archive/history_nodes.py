@@ -1,7 +1,5 @@
 """Whole nodes that keep little in memory, in virtual time, used through the public client."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """Reads the shipped deployment files, and the commands in the guides that use them."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -4,8 +4,6 @@ Each machine has its own address, host names, /etc, /opt and /var/lib, so the sh
 files run with their real paths and ports. Nothing outside the private network is reachable.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

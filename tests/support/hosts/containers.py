@@ -4,8 +4,6 @@ A container has the service's command, variables, user, volumes and health check
 no capabilities and its own processes. Published ports, limits and the restart policy are left out.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Stands in for the commands `docker build` and `docker compose` that the guides use."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

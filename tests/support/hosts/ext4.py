@@ -1,7 +1,5 @@
 """A real ext4 on a loop device, whose disk can refuse writes and lose power."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct

@@ -1,7 +1,5 @@
 """Builds images with buildah, on base images that are made here instead of pulled."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -9,15 +7,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from support.hosts.prepare import (
-    COMPILER_TREE,
-    IMAGE_PYTHON,
-    IMAGE_WHEELS,
-    MINIMAL_TREE,
-    PIP_SETTINGS,
-    RUN,
-)
-from support.programs import program
+from support.hosts.prepare import COMPILER_TREE, MINIMAL_TREE, PIP_SETTINGS, PYTHON, RUN, WHEELS
 
 _FILES = RUN / "image"
 """A link to the root directory of the built image."""
@@ -33,18 +23,13 @@ def _buildah(*arguments: str | Path) -> str:
 
 def make_bases() -> None:
     """Make the Dockerfile's base images. As in the official ones, only the full one has gcc."""
-    tag = IMAGE_PYTHON.replace("python", "python:")
+    tag = PYTHON.replace("python", "python:")
     for name, tree in ((f"{tag}-bookworm", COMPILER_TREE), (f"{tag}-slim-bookworm", MINIMAL_TREE)):
         container = _buildah("from", "scratch").strip()
         root = Path(_buildah("mount", container).strip())
-        python = program(IMAGE_PYTHON).parents[1]
         subprocess.run(["cp", "--archive", f"{tree}/.", root], check=True)
-        shutil.rmtree(root / "usr/local")
-        subprocess.run(["cp", "--archive", python, root / "usr/local"], check=True)
-        for flags in root.glob(f"usr/local/lib/{IMAGE_PYTHON}/_sysconfigdata_*.py"):
-            flags.write_text(flags.read_text().replace(str(python), "/usr/local"))
         if tree == COMPILER_TREE:
-            shutil.copytree(IMAGE_WHEELS, root / "wheels")
+            shutil.copytree(WHEELS, root / "wheels")
             (root / "etc/pip.conf").write_text(PIP_SETTINGS)
         _buildah("config", "--env", f"PATH={_PATH}", container)
         _buildah("commit", "--quiet", "--rm", container, name)

@@ -1,7 +1,5 @@
 """The sandbox's network: a namespace for each host, on one bridge, with no route to the outside."""
 
-from __future__ import annotations
-
 import subprocess
 
 from support.hosts.prepare import RUN

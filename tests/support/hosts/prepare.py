@@ -3,8 +3,6 @@
 The tests have no route to the outside, so pip gets a directory of wheels there.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess
@@ -20,18 +18,16 @@ HOME = ROOT / "build/hosts"
 MINIMAL_TREE = HOME / "trees/minimal"
 HOST_TREE = HOME / "trees/host"
 COMPILER_TREE = HOME / "trees/compiler"
-HOST_WHEELS = HOME / "wheels/host"
-IMAGE_WHEELS = HOME / "wheels/image"
+WHEELS = HOME / "wheels"
 DIST = HOME / "dist"
 """Has the wheel of this checkout."""
 RUN = HOME / "run"
 """Has the disks of the hosts and the images, while the tests run."""
 PIP_SETTINGS = "[global]\nno-index = true\nfind-links = /wheels\n"
-IMAGE_PYTHON = "python3.14"
+PYTHON = "python3.15"
 
 _RELEASE = "bookworm"
-_RELEASE_PYTHON = "python3.11"
-_HOST_PACKAGES = ("systemd-sysv", "dbus", "python3-venv", "openssh-server", "curl", "procps")
+_HOST_PACKAGES = ("systemd-sysv", "dbus", "openssh-server", "curl", "procps")
 _COMPILER_PACKAGES = ("gcc", "libc6-dev")
 _BUILD_TOOLS = ("setuptools", "mypy[mypyc]")
 
@@ -45,12 +41,25 @@ def prepare() -> None:
     uv = Path(sys.executable).with_name("uv")
     _run(uv, "build", "--quiet", "--wheel", "--clear", "--out-dir", DIST, ROOT)
     (wheel,) = DIST.glob("*.whl")
-    _wheels(HOST_WHEELS, program(_RELEASE_PYTHON), f"{wheel}[server]")
-    _wheels(IMAGE_WHEELS, program(IMAGE_PYTHON), f"{wheel}[server,store]", *_BUILD_TOOLS)
+    _wheels(WHEELS, program(PYTHON), f"{wheel}[server,store]", *_BUILD_TOOLS)
 
 
 def _tree(tree: Path, base: str | Path, packages: tuple[str, ...]) -> None:
-    _cache(tree, [_RELEASE, *packages], lambda: make_tree(tree, base, packages))
+    def make() -> None:
+        make_tree(tree, base, packages)
+        if base == _RELEASE:
+            _add_python(tree)
+
+    _cache(tree, [_RELEASE, PYTHON, *packages], make)
+
+
+def _add_python(tree: Path) -> None:
+    """Debian's own is too old. The official images also have theirs in /usr/local."""
+    python = program(PYTHON).parents[1]
+    shutil.rmtree(tree / "usr/local")
+    _run("cp", "--archive", python, tree / "usr/local")
+    for flags in tree.glob(f"usr/local/lib/{PYTHON}/_sysconfigdata_*.py"):
+        flags.write_text(flags.read_text().replace(str(python), "/usr/local"))
 
 
 def _wheels(directory: Path, python: Path, *requirements: str) -> None:

@@ -1,7 +1,5 @@
 """The runbook's workstation, and the hosts that it reaches over SSH."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

@@ -5,8 +5,6 @@ tests have started or mounted when it ends, however it ends. Only the cgroup and
 for this script to remove.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

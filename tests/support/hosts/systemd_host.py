@@ -1,7 +1,5 @@
 """A Debian machine that boots its own systemd, under systemd-nspawn."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal
@@ -12,7 +10,7 @@ from pathlib import Path
 from support.deployment.machines import SYSTEM_PATH
 from support.directories import until
 from support.hosts import network
-from support.hosts.prepare import HOST_TREE, HOST_WHEELS, PIP_SETTINGS, RUN
+from support.hosts.prepare import HOST_TREE, PIP_SETTINGS, RUN, WHEELS
 
 _TIMEOUT_S = 600
 _EXIT_REBOOT = 133
@@ -37,7 +35,7 @@ class Host:
             *("systemd-nspawn", "--boot", f"--directory={self.root}", "--console=pipe"),
             *("--register=no", "--keep-unit", "--link-journal=no", "--resolv-conf=off"),
             f"--network-namespace-path={network.namespace(self.name)}",
-            f"--bind-ro={HOST_WHEELS}:/wheels",
+            f"--bind-ro={WHEELS}:/wheels",
         ]
         console = self.root.with_suffix(".console")
         with console.open("w") as log:

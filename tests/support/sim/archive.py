@@ -4,8 +4,6 @@ The database outlives the node's processes, and is lost with the disk. A change 
 sync of that disk, and fails while the disk does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sqlite3

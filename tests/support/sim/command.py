@@ -3,8 +3,6 @@
 A failing seed is printed with how to replay it, and its trace and plan are written to files.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import multiprocessing

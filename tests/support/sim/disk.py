@@ -3,8 +3,6 @@
 It builds on the disk of the consensus tests, which tracks written and synced data separately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import random

@@ -5,8 +5,6 @@ a failing run is shrunk. The kinds of fault and their frequencies differ from se
 testing"): a run with only slow disks finds bugs that a run with everything hides.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection
 

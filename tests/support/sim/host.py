@@ -4,8 +4,6 @@ The length of a message decides when it arrives. So one more character in a path
 name of the core would give a seed another trace.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import socket

@@ -1,7 +1,5 @@
 """Injects the faults of a plan, and heals them."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING

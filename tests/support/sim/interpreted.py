@@ -4,8 +4,6 @@ A compiled function calls other compiled functions directly, and ignores patched
 that patches a rule out must therefore install this before it imports any of the product.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The named limits that the clients of a run share, and the draws of their keys and costs."""
 
-from __future__ import annotations
-
 import random
 
 from timeball.client.messages import DeclaredLimit, LimitUse, RateLimit

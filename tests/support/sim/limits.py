@@ -1,7 +1,5 @@
 """The limits of a run's cluster. Each is drawn by itself, down to its smallest legal value."""
 
-from __future__ import annotations
-
 import random
 
 import msgspec

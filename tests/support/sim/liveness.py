@@ -6,8 +6,6 @@ snapshot. The other nodes get faults that are not repaired until a client has ru
 is that of TigerBeetle's simulator.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -8,8 +8,6 @@ Callbacks run in the order in which they were scheduled, and timers by due time 
 creation. Nothing depends on hashes, addresses or the real clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import traceback

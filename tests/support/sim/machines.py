@@ -3,8 +3,6 @@
 This is the part of an operator's work that needs no API. It sees the committed members directly.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@
 code object of the mutated function temporarily, which also affects modules that have imported it.
 """
 
-from __future__ import annotations
-
 import importlib
 from pathlib import Path
 from typing import Any

@@ -15,8 +15,6 @@ Two nodes connect if one of them has the other's present address, in its members
 A link between nodes has limited bandwidth: a message waits for all those sent before it.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from functools import partial

@@ -8,8 +8,6 @@ A supervisor restarts a node that has halted, unless it was removed. If a node r
 because its files are corrupted, the supervisor wipes its disk, as the runbook says.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

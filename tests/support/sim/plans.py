@@ -4,8 +4,6 @@ Each feature is drawn by itself, at a rate that differs from seed to seed, so so
 feature and some have all. A run with more features is shorter.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """One simulated run, from a plan to its result. A plan always gives the same trace."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -5,8 +5,6 @@ minute. Epoch time has only whole minutes, so no calendar is needed. Neither is 
 by the calendar: its zone never changes its offset, and 48 months are always 1,461 days.
 """
 
-from __future__ import annotations
-
 import random
 
 from timeball.bench.verify.run import instant_ms

@@ -1,7 +1,5 @@
 """Runs a test's own script on a simulated cluster, without a workload or random faults."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

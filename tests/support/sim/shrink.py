@@ -3,15 +3,15 @@
 Each fault includes its own repair, so faults can be removed independently.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 T = TypeVar("T")
 
 
-def shrink(items: Sequence[T], fails: Callable[[list[T]], bool], max_tries: int = 400) -> list[T]:
+def shrink[T](
+    items: Sequence[T], fails: Callable[[list[T]], bool], max_tries: int = 400
+) -> list[T]:
     """Return a subsequence of `items` that still fails, and from which no item can be removed.
 
     `fails` must hold for the whole list. After `max_tries` runs, return the best result so far.

@@ -4,8 +4,6 @@ Only the processes that set `CURRENT` have it. The clients' own code decides on 
 retries: the simulator replaces their threads, and the backend.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

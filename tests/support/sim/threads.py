@@ -4,8 +4,6 @@ A simulated thread is a greenlet, which a task of its process drives. It runs un
 the task then waits in its place. So it stops and dies with its process, and a run stays repeatable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

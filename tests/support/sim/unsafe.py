@@ -4,8 +4,6 @@ Each is an external patch of production code. The first ones restore the behavio
 pysyncobj (the ids are those of decision 0002). The others remove one rule each.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from functools import partial

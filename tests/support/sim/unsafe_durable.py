@@ -1,7 +1,5 @@
 """Bugs in durable executions that can be patched into a run; see `unsafe`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from unittest import mock

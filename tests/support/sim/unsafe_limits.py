@@ -3,8 +3,6 @@
 The leader and the state machine share one rule of admission, so a bug in it reaches the log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

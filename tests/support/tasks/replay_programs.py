@@ -4,12 +4,10 @@ A program has one outcome however it is interrupted, because its times are far a
 seconds or never ends, and each limit is ten times as long as the next shorter one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from itertools import count, dropwhile
@@ -471,10 +469,8 @@ class Interpreter:
                 group.start_soon(rival, group.cancel_scope)
                 group.start_soon(watched)
         else:
-            try:  # in a task, because Python 3.11 leaves the task of a failed group cancelling
+            with suppress(Declined):
                 await asyncio.create_task(self._join("group", [rival, watched]))
-            except* Declined:
-                pass
         return not has_ended
 
     async def _step(self, kind: str, name: str) -> object:
@@ -523,7 +519,7 @@ class Interpreter:
             if kind == "error":
                 return await run.checkpoint(name, self._write_and_decline, name)
             return await self._call(kind, name)
-        except (ReceiveTimeout, ChildFailed, Declined):
+        except ReceiveTimeout, ChildFailed, Declined:
             return "failed"
 
     async def _loop(self, kind: str, name: str) -> None:

@@ -1,7 +1,5 @@
 """Runs durable tasks on a bare state machine."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from support.sim.checks.sizes import check_sizes

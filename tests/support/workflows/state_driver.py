@@ -1,7 +1,5 @@
 """Runs workflows on a bare state machine, by the names of their steps."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from support.sim.checks.sizes import totals

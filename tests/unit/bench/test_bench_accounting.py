@@ -1,7 +1,5 @@
 """Each accounting rule detects a record that violates it."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

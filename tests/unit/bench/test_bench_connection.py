@@ -1,7 +1,5 @@
 """The load generators' HTTP client: fragmented responses, lost connections, leader changes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

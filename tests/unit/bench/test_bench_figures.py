@@ -1,7 +1,5 @@
 """Reported percentiles, buckets and gaps are never better than the observations."""
 
-from __future__ import annotations
-
 from array import array
 from pathlib import Path
 from types import SimpleNamespace

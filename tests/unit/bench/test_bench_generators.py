@@ -1,7 +1,5 @@
 """What the raw worker and submitter send, batch and retry, against scripted connections."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

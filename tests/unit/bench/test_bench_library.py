@@ -1,7 +1,5 @@
 """With `--client library`, the bench still finds what was early, lost or accepted twice."""
 
-from __future__ import annotations
-
 import time
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """The peak-rate search steps up, bisects, and reports why a rate was not sustained."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The recording client's history matches what happened on the wire."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """The fault schedule is reproducible from its seed and covers every kind."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 

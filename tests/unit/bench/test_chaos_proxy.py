@@ -1,7 +1,5 @@
 """Each fault rule of the TCP proxies has the documented effect on traffic."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

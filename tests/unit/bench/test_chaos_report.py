@@ -1,7 +1,5 @@
 """The chaos report's summary, and the proxied configuration of each node."""
 
-from __future__ import annotations
-
 import io
 import itertools
 from collections import Counter

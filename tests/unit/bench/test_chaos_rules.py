@@ -1,7 +1,5 @@
 """The chaos checkers detect bad histories, and fault gaps are measured correctly."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Each checker stays silent on a good history and fires on the one that breaks its rule."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """A run's measurements and the demo's pass criteria, on small hand-made histories."""
 
-from __future__ import annotations
-
 import io
 from typing import Any, Literal
 

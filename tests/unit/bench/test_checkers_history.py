@@ -1,7 +1,5 @@
 """The history survives its writer being killed, and nominal times are enumerated correctly."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

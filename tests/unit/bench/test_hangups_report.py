@@ -1,7 +1,5 @@
 """The violations that `timeball bench hangups` derives from its observations."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """The rule `repeats` accepts a further start only after one of its causes."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.bench.verify.history import (

@@ -1,7 +1,5 @@
 """Faults are timed on or just before a full second, and the reference lists every fire time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """The recurring-jobs report: its summary, and the verdict on its last line."""
 
-from __future__ import annotations
-
 import io
 from collections import Counter
 from pathlib import Path

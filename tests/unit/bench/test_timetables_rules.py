@@ -1,7 +1,5 @@
 """The recurring-job checkers detect duplicated, missing, early and wrongly coalesced runs."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any, Literal
 

@@ -3,8 +3,6 @@
 from importlib.util import find_spec
 from types import SimpleNamespace
 
-import pytest
-
 from timeball.client import RetryLater
 from timeball.client.runtime.stored_names import MOVED
 
@@ -13,9 +11,7 @@ def test_every_stored_module_name_leads_to_a_module_that_exists():
     assert [new for new in MOVED.values() if not find_spec(f"timeball.client.{new}")] == []
 
 
-@pytest.mark.slow  # it needs django-tasks, which the extra `test` lacks
 def test_django_gets_a_path_that_it_can_import_for_an_error_of_a_moved_module():
-    pytest.importorskip("django")
     from django.utils.module_loading import import_string
 
     from timeball.client.django.jobs import _class_path

@@ -3,8 +3,6 @@
 Patched tables simulate the next release, which has one more operation, of level 2.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from types import SimpleNamespace

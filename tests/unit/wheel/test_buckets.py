@@ -1,7 +1,5 @@
 """Time buckets: grouping, range reads and memory use."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable
 from random import Random

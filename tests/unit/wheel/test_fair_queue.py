@@ -1,7 +1,5 @@
 """The examples of the ready queue's rule, and what a turn costs with many tasks."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.wheel.fair_queue import FairQueue, TurnClock

@@ -1,7 +1,5 @@
 """The timing wheel: when timers fire, in which order, and how they are cancelled."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from random import Random

@@ -1,7 +1,5 @@
 """`manage.py test`, in which a call to a real cluster fails, as Django keeps mails in the test."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

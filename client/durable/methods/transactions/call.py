@@ -5,8 +5,6 @@ user's writes and the result commit together. An attempt that finds the row does
 function again, even if an earlier one died before it could store its checkpoint in the cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging
@@ -16,7 +14,7 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
 from functools import partial
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from timeball.client.api.sync_client import has_store, run_sync
 from timeball.client.durable.errors import (
@@ -45,7 +43,6 @@ from timeball.client.transport.scopes import current_loop
 
 log = logging.getLogger("timeball.worker")
 
-T = TypeVar("T")
 _CONFLICTS = ("40001", "40P01")
 """A serialization failure and a deadlock, after which PostgreSQL expects another try."""
 _MAX_PAUSES_S = [min(0.005 * 2**tries, 1.0) for tries in range(19)]
@@ -76,7 +73,7 @@ class TransactionCall(ValueCall):
             with SessionWatch(self.given_name, partial(runs_alone, blocking), _OTHER_SESSION):
                 return await (self._run(self._apply, True) if blocking else self._apply_in_task())
         # These are Timeball's own refusals, which a lookup of the row could not overturn.
-        except (CheckpointError, CheckpointMismatch):
+        except CheckpointError, CheckpointMismatch:
             raise
         except FAILURES as error:
             # The run cannot go on from this error anyway, and the next one finds the row.
@@ -179,7 +176,7 @@ class TransactionCall(ValueCall):
             raise CheckpointTypeError(MIXED)
         return value
 
-    async def _run(self, work: Callable[[Transaction], Awaitable[T]], blocking: bool) -> T:
+    async def _run[T](self, work: Callable[[Transaction], Awaitable[T]], blocking: bool) -> T:
         """Commit `work` in an event loop or in a thread, as the library needs."""
         commit: Callable[[], Coroutine[Any, Any, T]] = partial(self._commit_with_retries, work)
         result: T
@@ -192,7 +189,7 @@ class TransactionCall(ValueCall):
                 result = await run_in_thread(lambda: run_sync(commit()), Future())
         return result
 
-    async def _commit_with_retries(self, work: Callable[[Transaction], Awaitable[T]]) -> T:
+    async def _commit_with_retries[T](self, work: Callable[[Transaction], Awaitable[T]]) -> T:
         for max_pause_s in _MAX_PAUSES_S:
             try:
                 return await self._commit(work)
@@ -209,7 +206,7 @@ class TransactionCall(ValueCall):
                 time.sleep(pause_s)  # noqa: ASYNC251
         return await self._commit(work)
 
-    async def _commit(self, work: Callable[[Transaction], Awaitable[T]]) -> T:
+    async def _commit[T](self, work: Callable[[Transaction], Awaitable[T]]) -> T:
         async with AsyncExitStack() as stack:
             stack.enter_context(self._real_io())
             return await work(await begin(self._database, self._is_async, stack))

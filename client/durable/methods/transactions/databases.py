@@ -3,8 +3,6 @@
 The outbox's adapters run the statements. With a blocking library no coroutine here suspends.
 """
 
-from __future__ import annotations
-
 import inspect
 import sqlite3
 import threading

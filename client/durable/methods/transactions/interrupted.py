@@ -6,8 +6,6 @@ its value is stored and the run suspends at once, before it stores the interrupt
 gets the value, and is interrupted after the call.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from concurrent.futures import Future

@@ -7,8 +7,6 @@
 Each transaction begins by writing the row, so it waits for any other transaction of the same call.
 """
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 import msgspec

@@ -1,7 +1,5 @@
 """Decides before a commit whether the execution has room for the transaction's value."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from timeball.client import messages

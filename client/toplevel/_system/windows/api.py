@@ -4,8 +4,6 @@ pywin32 has them too, but it would have to be a dependency of every client. It h
 distribution, so a new version of Python could not install Timeball until it has wheels.
 """
 
-from __future__ import annotations
-
 import sys
 
 # Type checkers and tools that import every module also load this one on other systems.

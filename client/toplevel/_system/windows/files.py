@@ -1,7 +1,5 @@
 """Files and their locks on Windows."""
 
-from __future__ import annotations
-
 import sys
 
 if sys.platform == "win32":
@@ -45,7 +43,7 @@ if sys.platform == "win32":
     class _Overlapped(ctypes.Structure):
         _fields_ = (("status", ctypes.c_size_t * 2), ("offset", ctypes.c_uint64), ("event", HANDLE))
 
-    def _retried(call: Callable[[], T]) -> T:
+    def _retried[T](call: Callable[[], T]) -> T:
         """A virus scanner, an indexer or a synced folder may have the file open for a moment."""
         for _ in range(round(RETRY_S / _RETRY_PAUSE_S)):
             try:

@@ -5,8 +5,6 @@ may read the file are served. The listener locks the file for as long as it has 
 that lock the port may be another user's, and a client sends nothing.
 """
 
-from __future__ import annotations
-
 import sys
 
 if sys.platform == "win32":

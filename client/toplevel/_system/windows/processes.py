@@ -1,7 +1,5 @@
 """Processes and their signals on Windows."""
 
-from __future__ import annotations
-
 import sys
 
 if sys.platform == "win32":

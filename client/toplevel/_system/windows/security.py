@@ -1,7 +1,5 @@
 """The owner and the access list of a file on Windows. Users are named by their SID, as text."""
 
-from __future__ import annotations
-
 import sys
 
 if sys.platform == "win32":

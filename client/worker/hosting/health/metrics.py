@@ -3,8 +3,6 @@
 `prometheus_client` is not used, because it is not a dependency of the client.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Observes one worker process: whether it can work, its slots, and the outcomes of its jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -4,8 +4,6 @@ It runs in the first process, which is the worker itself or its supervisor. When
 a supervisor, the listening socket and the counters are kept.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -4,8 +4,6 @@ Clients see such a checkpoint as a sleep, because released ones reject a kind th
 A poll that cannot succeed is answered without a log entry.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import astuple, replace

@@ -1,12 +1,10 @@
 """Endpoints that show an execution's checkpoints, its unread messages and what a worker gets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from heapq import merge
 from itertools import groupby
 from operator import attrgetter
-from typing import Literal, TypeVar
+from typing import Literal
 
 from timeball.client import messages
 from timeball.client.errors import PermissionDenied
@@ -36,7 +34,6 @@ from timeball.cluster.wire.ids import id_of
 from timeball.cluster.wire.query import CURSOR, LIMIT, Parameter, count_fitting, encode_cursor
 
 endpoints = Endpoints("durable tasks")
-T = TypeVar("T")
 _ORDER = Parameter("order", Literal["oldest", "newest"], "Which come first.", default="oldest")
 _SHOW = Parameter(
     "show", Literal["all", "titled"], "`titled` leaves out what only a replay needs.", default="all"
@@ -165,7 +162,7 @@ async def _table(call: ApiCall) -> ExecutionTable:
     return execution.table or ExecutionTable()
 
 
-def _page(
+def _page[T](
     call: ApiCall,
     kind: str,
     records: Sequence[T],

@@ -6,8 +6,6 @@ stream, nothing is queued for a client: it gets the next part when it has receiv
 The Python client reads from the leader, because followers learn of a commit later.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import re
@@ -163,9 +161,7 @@ async def _open(call: ApiCall, follow: bool) -> Body | None:
     return Body(parts, lambda: None)
 
 
-async def _with_index(
-    call: ApiCall, parts: AsyncGenerator[bytes, None]
-) -> AsyncGenerator[bytes, None]:
+async def _with_index(call: ApiCall, parts: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
     """Give frames the log index of the state that they show, whenever that has changed."""
     sent = 0
     async with aclosing(parts):
@@ -225,7 +221,7 @@ class _Reader:
         if last_id > stream.last_id or length < max(stream.length_at(last_id), skipped):
             raise NotFound.at(field, "this stream has no such position: read it from the start")
 
-    async def parts(self, follow: bool) -> AsyncGenerator[bytes, None]:
+    async def parts(self, follow: bool) -> AsyncGenerator[bytes]:
         """Yield the stream in parts of bounded size, each produced in bounded time."""
         services = self._call.services
         waiters = services.completion_waiters

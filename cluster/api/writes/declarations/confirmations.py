@@ -1,7 +1,5 @@
 """Serves a declaration from code, with the recent result of an equal one if there is any."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -8,8 +8,6 @@ they outlast any deploy, they are a region, and each queue has a schedule from t
 A queue is *covered* if a task of the request's program uses it, so it is no other region's.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable
 from functools import cached_property

@@ -9,8 +9,6 @@ them. Each deploy of either fleet puts its declaration in effect, and the time g
 It has the same times for the declared schedules that wait to move (see `moves`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Final

@@ -1,7 +1,5 @@
 """Which jobs an owner may change and remove."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from timeball.client import messages

@@ -5,8 +5,6 @@ and one that no worker has repeated for `HOLD_S` is forgotten. Those of a draini
 meant to be in effect, so they are left out.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from typing import Final

@@ -19,8 +19,6 @@ The leader's part is not replicated. After a failover, each waiting execution ma
 before it is held back again.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.state.apply import budget

@@ -7,8 +7,6 @@ which kinds of wait count. If a cycle closes because an execution comes to need 
 holders, one of those is chosen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Final

@@ -7,8 +7,6 @@ Each entry cancels a bounded number of them, so a tree of any size stalls no nod
 parent that succeeds, dies or restarts go on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from heapq import heappush
 from typing import Final

@@ -7,8 +7,6 @@ on, the worker asks to return, and repeats that until the limits allow it. A ret
 against claims but not against others that return, so a backlog cannot keep it waiting.
 """
 
-from __future__ import annotations
-
 from timeball.cluster.state.apply.durable.deadlocks import fail_deadlocked_calls
 from timeball.cluster.state.apply.durable.tables import table_of
 from timeball.cluster.state.apply.queues import has_limited_key

@@ -69,8 +69,6 @@ In all, a queue stores at most its limit, plus:
 Up to a sixth of the budget, this excess takes no room from the new work of other queues.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.state.apply import budget

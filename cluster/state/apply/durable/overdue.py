@@ -5,8 +5,6 @@ A new job would repeat its steps with new keys. So it first becomes a dead
 letter, and is then replayed like any other. So are the descendants that were cancelled with it.
 """
 
-from __future__ import annotations
-
 from itertools import dropwhile
 from typing import Final
 

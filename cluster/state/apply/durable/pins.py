@@ -10,8 +10,6 @@ lease that is returned unstarted, or declined, takes its pin with it. The state 
 because a claim may be bound before a drain, or before the restart that removes a pin.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from timeball.cluster.state.apply.durable.tables import table_of

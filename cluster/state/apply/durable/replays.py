@@ -6,8 +6,6 @@ is replayed too, so that it resumes in turn and is not created twice. A call who
 outside `Store.scope` stays as it is. For a child that has missed its deadline, see `overdue`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import dropwhile
 from typing import Final

@@ -4,8 +4,6 @@ Only suspended executions are woken here. A running one asks, and so does its su
 `tables.settle_if_due`.
 """
 
-from __future__ import annotations
-
 from timeball.cluster.state.apply import waits
 from timeball.cluster.state.apply.durable import successors, tables
 from timeball.cluster.state.model.records import Execution

@@ -6,8 +6,6 @@ That checkpoint takes the place of the copy. A copy is never shown as a part of 
 read like the original, by a caller that may use the queue in which the reply was given.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -16,8 +16,6 @@ wait for room with a lease. The excess is bounded, stays within the budget, and 
 argument in `overdraft` holds. The leader holds back further jobs of that task meanwhile.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Final
 

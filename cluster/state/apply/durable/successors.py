@@ -3,8 +3,6 @@
 A *successor* takes the key of a job that reads no more messages, and begins when that has ended.
 """
 
-from __future__ import annotations
-
 from timeball.cluster.state.apply import waits
 from timeball.cluster.state.apply.durable import tables
 from timeball.cluster.state.indexes.idempotency_keys import (

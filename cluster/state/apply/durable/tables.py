@@ -7,8 +7,6 @@ Progress and warnings are only for display, so they are dropped while memory is 
 stored in the execution's table, so that an execution without any costs nothing.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import waits

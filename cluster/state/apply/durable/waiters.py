@@ -7,8 +7,6 @@ Such a call names its job in another field than a child, so no rule for children
 waiter without room for the result loses its wait, and asks again when it has room.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

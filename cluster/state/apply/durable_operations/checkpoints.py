@@ -4,8 +4,6 @@ Only the open lease may write, and the first write of a name wins. A deadline is
 time: a message in an entry before it is received, and any later one stays in the mailbox.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

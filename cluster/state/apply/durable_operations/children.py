@@ -1,7 +1,5 @@
 """Creates the child of a call, cancels abandoned children, and resumes stopped ones."""
 
-from __future__ import annotations
-
 from heapq import heappop
 from typing import Final
 

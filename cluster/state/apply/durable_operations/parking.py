@@ -4,8 +4,6 @@ A parked run snoozes, and its table says why. It stays parked during its further
 gets past the difference: it stores a checkpoint, suspends for another reason, fails or ends.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

@@ -7,8 +7,6 @@ of a key never overlap, and no sender has to wait.
 A job that returns without closing its inbox passes its unread messages on to the key's next job.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from timeball.cluster.state.apply import budget, jobs

@@ -7,8 +7,6 @@ A sleep therefore ends one commit after its time. Without a deadline the executi
 year 9999, which costs nothing in the time buckets.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import cancellation, leases, limit_usage

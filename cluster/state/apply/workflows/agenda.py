@@ -14,8 +14,6 @@ close, and needs no lock or version.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.state.apply.workflows import scheduled, steps

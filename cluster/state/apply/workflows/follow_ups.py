@@ -10,8 +10,6 @@ for its lease to expire.
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from timeball.cluster.state.apply import budget, jobs, leases

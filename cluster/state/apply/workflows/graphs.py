@@ -9,8 +9,6 @@ the log. If it fails during an upload, the client repeats its request with a new
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from timeball.cluster.state.apply import budget
 from timeball.cluster.state.apply.durable.backpressure import note_follow_ups, refusal_of_follow_ups
 from timeball.cluster.state.apply.jobs import is_valid_one_shot

@@ -5,8 +5,6 @@ Each rule changes the workflow's own record and leaves the work on its steps to 
 
 # Compiled with mypyc.
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.state.apply import budget, notification_counts, unused_keys

@@ -9,8 +9,6 @@ The steps are stored in the job's options, so they change atomically with the re
 definition.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from timeball.cluster.state.apply import leases
@@ -84,7 +82,7 @@ def _create(store: Store, execution: Execution) -> WorkflowResult:
     try:
         graph = take_graph(store, GraphPart(decode_steps(job.options.workflow.steps)))
     # The steps are stored as bytes, and a rule that raises would halt every node.
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return WorkflowResult(ChangeStatus.INVALID)
     if isinstance(graph, WorkflowResult):
         return graph

@@ -1,7 +1,5 @@
 """What a bulk action does to one execution. A result is "", or the reason why it did nothing."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.state.apply import budget, cancellation

@@ -3,8 +3,6 @@
 A preview, the leader and the state machine all decide here.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys

@@ -3,8 +3,6 @@
 So it needs no place among the running bulk actions, and does not wait for their turns.
 """
 
-from __future__ import annotations
-
 from timeball.cluster.state.features.bulk import effects, obstacles
 from timeball.cluster.state.hooks import Feature
 from timeball.cluster.state.schema import bulk

@@ -7,8 +7,6 @@ The audit event is emitted when the action ends. An event at its start would hav
 action's own events would push it out of the event log.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from msgspec.structs import replace

@@ -28,7 +28,7 @@ from jobs import tasks  # noqa: E402
 
 from timeball.client import InvalidRequest  # noqa: E402
 
-API = "django_tasks" if django.VERSION < (6,) else "django.tasks"
+API = django.conf.settings.TASKS_API
 api, exceptions, signals = (import_module(API + name) for name in ("", ".exceptions", ".signals"))
 Status = api.TaskResultStatus
 

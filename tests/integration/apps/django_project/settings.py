@@ -2,8 +2,6 @@
 
 import os
 
-import django
-
 _database = dict(part.split("=") for part in os.environ["DATABASE"].split())
 
 SECRET_KEY = "test"
@@ -19,11 +17,11 @@ DATABASES = {
 }
 DATABASES["second"] = dict(DATABASES["default"])
 INSTALLED_APPS = ["jobs", "timeball.client.django"]
-if django.VERSION < (6,):
+TASKS_API = os.environ.get("TASKS_API", "django.tasks")
+if TASKS_API == "django_tasks":
     INSTALLED_APPS.append("django_tasks")
 
 QUEUE = os.environ["QUEUE"]
-_api = "django_tasks" if django.VERSION < (6,) else "django.tasks"
 _backend = {
     "BACKEND": "timeball.client.django.TimeballBackend",
     "QUEUES": [QUEUE, f"{QUEUE}-other"],
@@ -32,7 +30,7 @@ TASKS = {
     "default": _backend,
     "on_commit": {**_backend, "OPTIONS": {"ENQUEUE_ON_COMMIT": True}},
     "at_once": {**_backend, "OPTIONS": {"ENQUEUE_ON_COMMIT": False}},
-    "dummy": {**_backend, "BACKEND": f"{_api}.backends.dummy.DummyBackend"},
+    "dummy": {**_backend, "BACKEND": f"{TASKS_API}.backends.dummy.DummyBackend"},
     "retrying": {**_backend, "OPTIONS": {"RETRY": {"max_attempts": 3, "initial_ms": 1}}},
     "limited": {**_backend, "OPTIONS": {"RETRY": {"max_attempts": 1}, "TIMEOUT_MS": 200}},
 }

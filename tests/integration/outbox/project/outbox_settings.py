@@ -2,8 +2,6 @@
 
 import os
 
-import django
-
 _database = dict(part.split("=") for part in os.environ["DATABASE"].split())
 
 SECRET_KEY = "test"
@@ -22,8 +20,6 @@ DATABASES = {
     "plain": {"ENGINE": "django.db.backends.sqlite3", "NAME": "plain.sqlite3"},
 }
 INSTALLED_APPS = ["timeball.client.django", "timeball.client.django.outbox"]
-if django.VERSION < (6,):
-    INSTALLED_APPS.append("django_tasks")
 TIMEBALL_OUTBOX_DATABASES = ["default", "local"]
 TASKS = {
     "default": {

@@ -1,13 +1,10 @@
 """One task of each kind."""
 
 import os
-from importlib import import_module
 
-import django
+from django import tasks as django_tasks
 
 from timeball.client import task
-
-django_tasks = import_module("django_tasks" if django.VERSION < (6,) else "django.tasks")
 
 
 @task(queue=os.environ["QUEUE"])

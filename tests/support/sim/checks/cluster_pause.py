@@ -1,7 +1,5 @@
 """A client that pauses the whole cluster, and a checker of the leases meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

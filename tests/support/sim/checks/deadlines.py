@@ -4,8 +4,6 @@ A timer reports the call, so one that never ends is found too. Time in which the
 is stopped does not count.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

@@ -5,8 +5,6 @@ stored a checkpoint or succeeded, or if an operator has replayed or purged the c
 dies, the same question goes to the next ancestor. Every other death counts, once.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 

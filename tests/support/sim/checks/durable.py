@@ -11,8 +11,6 @@ What must hold:
 - No lease begins in a pause or after a deadline.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
@@ -243,7 +241,7 @@ class _History:
         if item.kind == "call" and item.name not in self._known:
             self.unconfirmed_calls.add(item.name)
         first = self._deadlines.get(item.name, deadline)
-        self._deadlines[item.name] = Deadline(*map(min, first, deadline))
+        self._deadlines[item.name] = Deadline(*map(min, first, deadline, strict=True))
 
     def wrote(self, item: messages.CheckpointWrite, result: Any, when: Interval) -> None:
         stored = result.checkpoint

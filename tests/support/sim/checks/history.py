@@ -8,8 +8,6 @@ outages and lost disks have left it in no archive and the node says so. A record
 wiped node has must reach the others by the end of the run.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections import Counter, defaultdict

@@ -4,8 +4,6 @@ It reads the requests of all clients and the responses that reach them, so it co
 simulated worker. Each delivery counts as a start. All times are true times.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from typing import Any

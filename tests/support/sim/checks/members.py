@@ -6,8 +6,6 @@ What must hold:
 - A node is added without a vote, and gets one. Only voters lead.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

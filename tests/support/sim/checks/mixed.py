@@ -13,8 +13,6 @@ What must hold:
   own result.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

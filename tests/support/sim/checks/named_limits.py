@@ -11,8 +11,6 @@ What must hold:
 - A paused key delays no other key, and an API key gets only its own limits.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

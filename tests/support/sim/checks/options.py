@@ -5,8 +5,6 @@ with the final view of each attempt. Expiry depends on log time, so it uses the 
 the cluster reports.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checks the previous success of each run of a schedule against all successes in the log."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 The checker uses the leases in a node's state after each entry, not the node's counters.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -3,8 +3,6 @@
 The evidence is the events of each entry, and the jobs that it creates.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 

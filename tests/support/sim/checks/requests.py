@@ -5,8 +5,6 @@ A request's value is unique, and is also its id.
 An inbox that has been closed must be empty.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import TYPE_CHECKING
 

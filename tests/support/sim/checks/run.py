@@ -11,8 +11,6 @@ leader has used so far, and log time must stay within those seconds. A requested
 the time of sending, on the slowest clock of the run.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from zlib import crc32

@@ -1,7 +1,5 @@
 """Checks the running totals of the state's size against a count from nothing."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from timeball.cluster.state.indexes.key_costs import key_bytes

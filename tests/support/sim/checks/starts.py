@@ -7,8 +7,6 @@ A reserved last attempt must wait for the response to its `start`, so that is a 
 The other starts must obey rates and holds within 150 ms.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Checks timetables, debounced jobs, held keys and clean-ups after each entry, on every node."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any

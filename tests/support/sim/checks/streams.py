@@ -3,8 +3,6 @@
 An item names the execution that wrote it, because children share the stream with their parents.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from zlib import crc32

@@ -7,8 +7,6 @@ What must hold:
 - A plain queue ends its jobs meanwhile, and takes new ones afterwards.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A client that pauses tenants, and a checker of their leases."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Events recorded about timetables, in addition to the history that `bench` checks."""
 
-from __future__ import annotations
-
 from timeball.bench.verify.history import Event
 from timeball.client.messages import JobExplained, Timetable
 

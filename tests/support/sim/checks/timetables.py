@@ -4,8 +4,6 @@ The expected times are computed arithmetically (`support.sim.schedules`). A requ
 was lost may have been applied, or may be applied later, so nothing that depends on it is checked.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from functools import cached_property

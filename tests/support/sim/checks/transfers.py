@@ -1,7 +1,5 @@
 """The checker of snapshot transfers: data is sent again only if the follower lacks it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Any
 

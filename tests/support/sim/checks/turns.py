@@ -1,7 +1,5 @@
 """Checks the bound on a key's wait: while one key waits, no other is served twice."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 

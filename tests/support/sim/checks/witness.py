@@ -1,7 +1,5 @@
 """Watches the nodes from within: what they apply, when they lead, and the exceptions they log."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import traceback

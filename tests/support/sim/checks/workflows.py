@@ -11,8 +11,6 @@ What must hold:
 - Only an accepted completion has follow-ups.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

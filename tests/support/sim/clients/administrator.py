@@ -8,8 +8,6 @@ After `not_applied` it continues under a new request id, unless an earlier attem
 node that says so falsely therefore causes a second effect too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

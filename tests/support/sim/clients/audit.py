@@ -4,8 +4,6 @@ The log must have each acknowledged action once or count it as dropped, and any 
 If the nodes need keys, the operator has signed in, and the entries must have their name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random
@@ -31,7 +29,9 @@ _PERSON = "operator@example.com"
 def _token() -> str:
     claims = {"iss": SIGN_ON.issuer, "aud": SIGN_ON.audience, "exp": 2**40}
     claims |= {"email": _PERSON, "groups": ["on-call"]}
-    return jwt.encode(claims, Ed25519PrivateKey.from_private_bytes(bytes(32)), "EdDSA")
+    return jwt.encode(
+        claims, jwt.Key.load(Ed25519PrivateKey.from_private_bytes(bytes(32)), "EdDSA")
+    )
 
 
 class AuditWorkload:

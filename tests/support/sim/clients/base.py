@@ -5,8 +5,6 @@ and replay some jobs. Workers claim, send heartbeats, complete, fail, release, g
 complete late, or disconnect. The checkers of `bench` read the recorded history.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -6,8 +6,6 @@ Each submit must be covered by a run that has the last payload and is not early.
 must not overlap.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

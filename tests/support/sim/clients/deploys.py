@@ -14,8 +14,6 @@ What must hold:
 - No older worker undoes the declared version, and a resume restores it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

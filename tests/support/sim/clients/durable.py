@@ -1,7 +1,5 @@
 """Clients that start durable executions, send them messages, and act on them as operators."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

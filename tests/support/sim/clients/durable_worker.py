@@ -1,7 +1,5 @@
 """Random durable tasks, and a worker that runs them by the protocol and sometimes misbehaves."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

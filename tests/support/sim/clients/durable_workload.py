@@ -1,7 +1,5 @@
 """Starts the durable clients of a plan, and has their observations checked at the end."""
 
-from __future__ import annotations
-
 import random
 
 from support.sim.checks.durable import DurableChecker

@@ -7,8 +7,6 @@ A create makes the job that it returns. It makes none if it is refused, and at m
 outcome is unknown.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator, Sequence
@@ -88,9 +86,9 @@ class Enqueuers:
                     created = await threads.in_thread(partial(self._sync_client.create, **job))
                 else:
                     created = await self._client.create(**job)
-        except (OutcomeUnknown, TimeoutError):
+        except OutcomeUnknown, TimeoutError:
             self._around.history.counts["enqueues in doubt"] += 1
-        except (Overloaded, StorageFull, Unavailable):
+        except Overloaded, StorageFull, Unavailable:
             self._outcomes[number] = _REFUSED
         except InvalidRequest as error:
             self._outcomes[number] = _REFUSED

@@ -4,8 +4,6 @@ An erase must take all jobs that the customer had finished, and no others. In th
 any of them. That nothing else is lost is left to the other checkers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """The steps of real durable tasks that acquire, settle and hold named limits."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Each change of the plan runs by itself, so changes overlap. Some are sent once and then abandoned.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

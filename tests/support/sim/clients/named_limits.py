@@ -3,8 +3,6 @@
 A customer with a limited API key keeps one key paused, and sends jobs of others past it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

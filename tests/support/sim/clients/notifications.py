@@ -3,8 +3,6 @@
 A rule must report each death once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -4,8 +4,6 @@ The database fails now and then, also after a statement has taken effect. Each c
 become exactly one job.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

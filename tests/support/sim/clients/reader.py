@@ -1,7 +1,5 @@
 """A client that searches executions and reads them by id, on any node."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from urllib.parse import urlencode

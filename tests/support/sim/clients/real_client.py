@@ -1,7 +1,5 @@
 """The real clients on the simulated network, with a check of their deadlines."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """Steps that wait for earlier jobs or take a patch, and a client that continues ended runs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

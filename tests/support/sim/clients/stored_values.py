@@ -4,16 +4,13 @@ No value that a record refers to may ever be missing. Once the faults have ended
 come to hold nothing else, so it is empty if the cluster has forgotten all of these jobs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random
 import re
 from collections.abc import Iterable
+from compression import zstd
 from datetime import timedelta
-
-import zstandard
 
 from support.sim import store
 from support.sim.clients.base import STORED, Environment
@@ -139,7 +136,7 @@ class StoreWorkload:
                     return None
                 if archive.status().state != "complete" or piece.through == after:
                     return None
-                found |= references_in(piece.rows and zstandard.decompress(piece.rows))
+                found |= references_in(piece.rows and zstd.decompress(piece.rows))
                 after = piece.through
         return found
 

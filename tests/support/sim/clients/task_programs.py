@@ -1,7 +1,5 @@
 """Real durable tasks that interpret random programs."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable
@@ -116,7 +114,7 @@ async def _send_to_itself(name: str) -> str:
     try:
         async with asyncio.timeout(2):
             await run.client.send_message(run.execution_id, name, message_of(name), message_id=name)
-    except (TimeoutError, Overloaded, OutcomeUnknown, StorageFull, Unavailable):
+    except TimeoutError, Overloaded, OutcomeUnknown, StorageFull, Unavailable:
         # A full queue takes only a message that is waited for.
         WORLD.get().request_message(run.execution_id, name, 0)
     message = await run.receive(name, str)

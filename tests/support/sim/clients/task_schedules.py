@@ -8,8 +8,6 @@ Two schedules of another task are put again and again. `max_runs` ends one, whic
 The runs of the other delete it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

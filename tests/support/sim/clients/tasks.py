@@ -7,8 +7,6 @@ If a worker can gather its claims, that queue also gets a short flow of jobs.
 The values have up to 60 kB, and the overdraft is scaled down to twice the run's largest table.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

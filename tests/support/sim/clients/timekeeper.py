@@ -5,8 +5,6 @@ cancels it, and puts another under the same name. It retries unanswered requests
 Every request has a distinct payload, so a delivery shows which definition it belongs to.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """Clients that run random workflows, and workers that add steps and follow-ups to them."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Container

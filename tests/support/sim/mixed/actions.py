@@ -4,8 +4,6 @@ An action usually picks a job that it can change, and otherwise any job. Some ac
 a job just as it begins a step.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from contextlib import suppress

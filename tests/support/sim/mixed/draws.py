@@ -4,8 +4,6 @@ Each run has a `Mix`, which makes some options, steps and actions common and lea
 bug that needs five of them together is then likely in a few runs, instead of unlikely in all.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple

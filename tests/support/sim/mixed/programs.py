@@ -3,8 +3,6 @@
 Every program is finite. It may wait for any other job, so the cluster must break the cycles.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Coroutine
@@ -199,7 +197,7 @@ class Interpreter:
             reply = await self._run.ask(name, other, REQUEST, value, str, message_id=value)
         except RequestFailed as error:
             self._checker.requests.got_no_reply(other, value, error.status)
-        except (Conflict, InvalidRequest, NotFound, TimeoutError):
+        except Conflict, InvalidRequest, NotFound, TimeoutError:
             pass  # it has ended, runs a workflow, or waits for this job
         else:
             self._checker.requests.got_reply(value, reply)

@@ -5,8 +5,6 @@ paused, sends the awaited messages, and ends the delays of a day. It lifts no qu
 Every job must then end. The client cancels stalled jobs only if the whole cluster is full.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable, Iterator

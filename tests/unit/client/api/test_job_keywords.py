@@ -23,7 +23,7 @@ def test_help_lists_each_keyword_with_its_default(kind):
     client = kind("http://127.0.0.1:1")
     for method in (client.create, client.put_job):
         text = pydoc.render_doc(method, renderer=pydoc.plaintext)
-        assert "priority: int = 5" in text.replace("'", "")  # quoted before Python 3.14
+        assert "priority: int = 5" in text
         assert not {"self", "options"} & set(inspect.signature(method).parameters)
 
 

@@ -98,7 +98,7 @@ async def test_a_limit_that_a_replay_does_not_find_again_is_warned_of(change):
 
         if is_deployed and change == "removed":
             return await sign()
-        # Python 3.12 has changed the callback of the timer of `wait_for`.
+        # A new Python may change the callback of a timer, as 3.12 did for `wait_for`.
         limit = LIMITS[-1] if is_deployed and change == "other timer" else LIMITS[0]
         return await expires(limit, 3_600, sign)
 

@@ -151,7 +151,7 @@ async def test_the_items_of_a_failed_call_are_discarded_when_the_task_goes_on(fa
         write("a")
         try:
             await asyncio.wait_for(run.checkpoint("ask", ask), 5)
-        except (RuntimeError, TimeoutError):
+        except RuntimeError, TimeoutError:
             if reaction == "checkpoint":
                 await run.checkpoint("fallback", emit, "b")
             elif reaction == "write":

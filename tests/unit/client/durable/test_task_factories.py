@@ -21,8 +21,7 @@ def setter_of(factory):
 
 
 SETTERS = {"sentry": patch_asyncio, "own": setter_of(own_factory), "none": setter_of(None)}
-if sys.version_info >= (3, 12):
-    SETTERS["eager"] = setter_of(asyncio.eager_task_factory)
+SETTERS["eager"] = setter_of(asyncio.eager_task_factory)
 
 
 @pytest.mark.parametrize("factory", SETTERS)

@@ -148,7 +148,7 @@ async def test_interrupted_retry_finds_the_earlier_commit(cause, is_plain, conne
             async with run.timeout("limit", limit):
                 values.append(await run.transaction("book", connect, book))
                 values.append(await run.transaction("late", connect, book))
-        except (BlockTimeout, asyncio.CancelledError):
+        except BlockTimeout, asyncio.CancelledError:
             await run.checkpoint("undo", seen.append, values)
 
     def in_thread():
@@ -157,7 +157,7 @@ async def test_interrupted_retry_finds_the_earlier_commit(cause, is_plain, conne
             with run.timeout("limit", limit):
                 values.append(run.transaction("book", connect, book))
                 values.append(run.transaction("late", connect, book))
-        except (BlockTimeout, ExecutionCancelled):
+        except BlockTimeout, ExecutionCancelled:
             run.checkpoint("undo", seen.append, values)
 
     lose_checkpoint(monkeypatch, "book")

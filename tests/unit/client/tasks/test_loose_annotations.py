@@ -159,7 +159,7 @@ class Box:
     "source",
     [
         "from __future__ import annotations" + TASKS.format(""),
-        TASKS.format('"' * (sys.version_info < (3, 14))),
+        TASKS.format(""),
     ],
     ids=["future", "default"],
 )

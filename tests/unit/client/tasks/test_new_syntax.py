@@ -1,4 +1,4 @@
-"""Annotations that need Python 3.12 to 3.14. Only 3.14 collects this file."""
+"""Annotations with `type` statements, type parameters and deferred evaluation."""
 
 import sys
 import types

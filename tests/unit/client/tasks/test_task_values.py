@@ -7,14 +7,13 @@ from datetime import date
 from decimal import Decimal
 from enum import IntEnum, IntFlag, StrEnum
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple, TypedDict
+from typing import Annotated, Any, NamedTuple, TypeAliasType, TypedDict
 from uuid import UUID
 
 import msgspec
 import pytest
 from django.utils.safestring import mark_safe
 from pydantic import BaseModel, Field, PositiveInt, PrivateAttr, SecretStr, field_validator
-from typing_extensions import TypeAliasType
 
 from timeball.client import (
     Client,

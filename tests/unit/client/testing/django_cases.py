@@ -9,11 +9,11 @@ import unittest.mock
 import warnings
 from datetime import timedelta
 from functools import partial
+from importlib import import_module
 
 import django
 from django.conf import settings
 
-API = "django_tasks" if django.VERSION < (6,) else "django.tasks"
 settings.configure(
     DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": sys.argv[1]}},
     INSTALLED_APPS=[
@@ -58,7 +58,7 @@ from timeball.client.testing import (  # noqa: E402
 )
 from timeball.client.testing.cluster import URL  # noqa: E402
 
-django_task = __import__(API, fromlist=["task"]).task
+django_task = import_module("django.tasks").task
 rows = Row.objects.filter(app_label="shop")
 
 

@@ -126,7 +126,7 @@ async def test_a_tasks_process_frees_each_jobs_values(cluster):
 
 
 async def test_a_coroutine_that_shares_a_jobs_error_goes_on(cluster):
-    """Before Python 3.13, clearing the frame of a waiting coroutine would close it."""
+    """Its frame is in the traceback too, and cannot be cleared."""
     shared = asyncio.Future()
 
     async def connection():

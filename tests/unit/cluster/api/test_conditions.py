@@ -1,7 +1,5 @@
 """Writes that name what their sender has seen, on whole nodes in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

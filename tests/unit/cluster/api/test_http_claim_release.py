@@ -1,7 +1,5 @@
 """Claim withdrawals are sent in batches, one batch at a time, and retried for a limited time."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

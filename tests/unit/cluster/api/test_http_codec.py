@@ -1,7 +1,5 @@
 """Content negotiation and strict decoding: what is rejected, and which field the error names."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A congested node rejects new jobs before it does any work on them."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Read consistency: invalid parameters, which reads wait, and their errors."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from types import SimpleNamespace

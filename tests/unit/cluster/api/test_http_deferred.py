@@ -1,7 +1,5 @@
 """Deferred handlers, from a connection's request to its transport, one loop iteration at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from typing import Any

@@ -1,7 +1,5 @@
 """Forwarding to the leader: the response, and the error for each kind of failure."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -52,7 +50,7 @@ class Leader:
                     return
                 writer.write(self.response)
                 await writer.drain()
-        except (ConnectionError, asyncio.IncompleteReadError):
+        except ConnectionError, asyncio.IncompleteReadError:
             return
         finally:
             self.disconnected.set()

@@ -1,7 +1,5 @@
 """Large requests and responses are bounded, and do not hold the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Every kind of request is rejected with a retry delay when the node is at capacity."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

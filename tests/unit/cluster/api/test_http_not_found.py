@@ -1,7 +1,5 @@
 """A node that may be behind catches up before it responds 404."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.client.errors import NotFound

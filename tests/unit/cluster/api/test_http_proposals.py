@@ -1,7 +1,5 @@
 """Operations that requests propose are written even if their clients disconnect."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

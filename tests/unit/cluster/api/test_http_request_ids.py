@@ -1,7 +1,5 @@
 """Request ids: the header is checked wherever it is sent, and a field of the body counts."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.client.errors import KeyReused

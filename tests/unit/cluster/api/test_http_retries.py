@@ -1,7 +1,5 @@
 """Retry policies and errors on their way from the wire to the log and back."""
 
-from __future__ import annotations
-
 from typing import Any, get_args
 
 import msgspec

@@ -1,7 +1,5 @@
 """Routes, query parameters, cursors and problem documents."""
 
-from __future__ import annotations
-
 import logging
 
 import msgspec

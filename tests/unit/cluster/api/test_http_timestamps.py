@@ -1,7 +1,5 @@
 """Parsing and formatting of timestamps."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta, timezone
 
 import pytest

@@ -1,7 +1,5 @@
 """The endpoint declarations agree with the handlers, the OpenAPI document and the reference."""
 
-from __future__ import annotations
-
 import json
 import re
 import typing

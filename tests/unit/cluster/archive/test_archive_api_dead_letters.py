@@ -1,7 +1,5 @@
 """Dead letters that have left memory are listed, grouped, replayed once and purged everywhere."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

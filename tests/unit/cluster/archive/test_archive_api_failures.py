@@ -1,7 +1,5 @@
 """What can still be done with a failure after it has left memory or was purged."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

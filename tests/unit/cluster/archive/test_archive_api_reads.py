@@ -1,7 +1,5 @@
 """Released reads continue in the archive, with the same answers and the same permissions."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

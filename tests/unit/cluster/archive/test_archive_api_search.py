@@ -1,7 +1,5 @@
 """Search and statistics, through the client."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Workflows and their steps stay readable, listable and searchable after they leave memory."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tracemalloc

@@ -1,7 +1,5 @@
 """Search by content, through the client: in memory, in the archive, and without one."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

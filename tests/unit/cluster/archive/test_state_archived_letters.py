@@ -1,7 +1,5 @@
 """Dead letters that have left memory are replayed once, or purged, by the state machine."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The archive's index of values: its migration, its retention, and what it may never miss."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from datetime import UTC, datetime

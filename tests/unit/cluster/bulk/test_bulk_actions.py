@@ -1,7 +1,5 @@
 """Bulk actions on whole nodes in virtual time, through the public client."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The configuration file: how it is read, and the error for each mistake."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

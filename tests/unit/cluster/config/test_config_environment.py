@@ -1,7 +1,5 @@
 """Environment variables and listen addresses in the configuration, and `timeball config check`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Debouncing in the state machine."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Debouncing as users see it: a client, a worker and a node in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import datetime, timedelta
 

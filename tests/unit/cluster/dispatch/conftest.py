@@ -1,7 +1,5 @@
 """A leader in virtual time: the real state machine and dispatcher on a log that commits at once."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools

@@ -1,7 +1,5 @@
 """Jobs that require worker tags: which claim gets them, in which order, and without starvation."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """Lease-ahead: spare claims are bound to upcoming executions and answered at the due time."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """A claim gets no further execution once its payloads have reached 1 MiB."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.cluster.state.schema.definitions import Options

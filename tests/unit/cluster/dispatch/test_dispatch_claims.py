@@ -1,7 +1,5 @@
 """Waiting claims: retries, limits, and clients that disconnect at any moment."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

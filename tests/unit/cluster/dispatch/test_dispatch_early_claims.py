@@ -1,7 +1,5 @@
 """A waiting claim gets its lease in the entry that creates or wakes the execution."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

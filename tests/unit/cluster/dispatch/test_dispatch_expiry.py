@@ -1,7 +1,5 @@
 """Job expiry: an execution that is not claimed in time is skipped, on time and once."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.cluster.raft.errors import Overloaded

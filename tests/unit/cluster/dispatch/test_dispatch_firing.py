@@ -1,7 +1,5 @@
 """From due time to delivery: never early, in order, by priority, in bounded steps."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

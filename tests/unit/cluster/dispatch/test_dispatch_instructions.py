@@ -1,7 +1,5 @@
 """Workers instructed to stop claiming get no work and are notified at once."""
 
-from __future__ import annotations
-
 import asyncio
 
 from timeball.cluster.raft.errors import Overloaded

@@ -1,7 +1,5 @@
 """Leases in the leader's memory: heartbeats, expiry, timeouts, and the grace of a new leader."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.cluster.dispatch.interfaces import NotServing

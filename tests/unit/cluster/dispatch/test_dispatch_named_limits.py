@@ -1,7 +1,5 @@
 """The leader delivers jobs with named limits fairly, and proposes no claim that is refused."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

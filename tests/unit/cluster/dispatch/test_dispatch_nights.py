@@ -1,7 +1,5 @@
 """Five hundred timetables in forty time zones across daylight saving changes."""
 
-from __future__ import annotations
-
 import datetime
 from importlib import resources
 from zoneinfo import ZoneInfo

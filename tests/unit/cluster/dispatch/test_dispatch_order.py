@@ -1,7 +1,5 @@
 """Keys take turns, and jobs without a key go first in, first out: with many keys and features."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 from collections import Counter

@@ -1,7 +1,5 @@
 """Overlap rules, pauses and edits: what workers receive, and when."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.cluster.state.schema.definitions import Every, RetryPolicy, Timetable

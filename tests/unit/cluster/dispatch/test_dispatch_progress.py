@@ -1,7 +1,5 @@
 """Progress reports are written to the log in batches, at a bounded rate; the latest wins."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.cluster.raft.errors import Overloaded

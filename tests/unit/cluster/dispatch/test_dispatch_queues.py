@@ -1,7 +1,5 @@
 """Queue limits: what they hold back, and that it is delivered as soon as there is capacity."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Reserved leases and a change of leader."""
 
-from __future__ import annotations
-
 from timeball.cluster.dispatch.dispatcher import ClaimRequest
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import ExecutionState, Outcome

@@ -1,7 +1,5 @@
 """A suspended execution is delivered at its deadline, or as soon as it is woken."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.cluster.state.apply.durable_operations import children

@@ -1,7 +1,5 @@
 """Claims that name tasks: other tasks wait, and delay nothing behind them."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

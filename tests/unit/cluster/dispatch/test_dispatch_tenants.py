@@ -1,7 +1,5 @@
 """A tenant's pause holds all of its jobs, and no others."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Timers under stress: many jobs on one due time, cancels at the due time, clock steps."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Recurring jobs: each nominal time has exactly one execution, or is counted as not run."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.cluster.dispatch.recurring import catchup

@@ -1,7 +1,5 @@
 """Only completions that nothing waits for may be kept for a later entry."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A dead child or workflow step resumes although it has left memory."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

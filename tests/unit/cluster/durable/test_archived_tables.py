@@ -1,7 +1,5 @@
 """Tables survive the archive and a restore."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.archive.durable_runs import Run

@@ -1,7 +1,5 @@
 """Checkpoints, sleeps, suspension and messages in the state machine."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.workflows.durable_driver import identity

@@ -1,7 +1,5 @@
 """Children, cancellation, replays, and what a suspended execution means for other features."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

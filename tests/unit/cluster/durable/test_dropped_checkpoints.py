@@ -1,7 +1,5 @@
 """Call hashes, and dropping the checkpoints that a task no longer wants, in the state machine."""
 
-from __future__ import annotations
-
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema.durable import CheckpointKind, CheckpointStatus, WriteStatus
 

@@ -1,7 +1,5 @@
 """The head cache: whatever it holds, a request parses exactly as httptools parses it."""
 
-from __future__ import annotations
-
 from itertools import product
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """The request parser: limits, malformed input, and any split of the same bytes."""
 
-from __future__ import annotations
-
 import logging
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """A process reports which core and which allocator it runs on."""
 
-from __future__ import annotations
-
 import ctypes.util
 import os
 import re

@@ -1,7 +1,5 @@
 """The clock step monitor reports each step of the wall clock, with its direction."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The batch histogram shows what prometheus_client's own would."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client import CollectorRegistry, Histogram, generate_latest

@@ -1,7 +1,5 @@
 """The loop lag monitor reports the longest stall of the last minute, and forgets older ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Notification rules on whole nodes in virtual time, through the public client."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Aligned timers fire as a wall-clock millisecond begins, whatever the offset of the two clocks."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """The lazy deadline in virtual time, against a model that has no timer at all."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

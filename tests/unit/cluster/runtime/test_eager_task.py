@@ -1,7 +1,5 @@
 """Eager tasks: how they wait, end and are cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """Long work for one request yields to the rest of the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from types import SimpleNamespace

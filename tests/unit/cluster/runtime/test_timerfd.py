@@ -1,7 +1,5 @@
 """The timerfd wrapper, against the real kernel."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Cron syntax, including cases that other implementations are known to get wrong."""
 
-from __future__ import annotations
-
 import datetime
 import re
 import sys

@@ -1,7 +1,5 @@
 """Cron timetables in cases that other schedulers get wrong. Times are UTC, start exclusive."""
 
-from __future__ import annotations
-
 import datetime
 
 import pytest

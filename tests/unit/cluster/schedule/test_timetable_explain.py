@@ -1,7 +1,5 @@
 """Explained fires: local times, and the notes on daylight saving, exclusions and jitter."""
 
-from __future__ import annotations
-
 import datetime
 
 from timeball.cluster.schedule.explain import EXCLUDED_SHOWN, Fire, explain_fires

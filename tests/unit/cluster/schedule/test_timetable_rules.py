@@ -1,7 +1,5 @@
 """Timetables with several rules, bounds and exclusions, and their validation."""
 
-from __future__ import annotations
-
 import datetime
 from dataclasses import dataclass
 from itertools import pairwise

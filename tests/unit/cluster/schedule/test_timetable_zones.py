@@ -1,7 +1,5 @@
 """Time zone names come from a fixed list, and offsets match the bundled data."""
 
-from __future__ import annotations
-
 import base64
 import datetime
 import io

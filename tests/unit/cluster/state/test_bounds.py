@@ -1,7 +1,5 @@
 """The state machine accepts everything that the API accepts: their limits agree."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.client import messages

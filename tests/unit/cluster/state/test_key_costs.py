@@ -1,7 +1,5 @@
 """The memory budget counts what the leader keeps for a key, once for all of the key's jobs."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

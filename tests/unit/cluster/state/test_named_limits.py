@@ -1,7 +1,5 @@
 """The state machine enforces named limits, whatever a leader proposes."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """API keys and admin events in the state machine."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

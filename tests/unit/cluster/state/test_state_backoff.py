@@ -1,7 +1,5 @@
 """The delay before a retry."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.cluster.state.model.backoff import backoff_ms

@@ -1,7 +1,5 @@
 """Dead letters: their reasons, replay and purge."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.cluster.state.model import dead_reasons

@@ -1,7 +1,5 @@
 """The events of an entry: each transition once, in order, and the same on every node."""
 
-from __future__ import annotations
-
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import RETRY, EventKind
 from timeball.cluster.state.model.records import ExecutionState, OutcomeKind

@@ -1,7 +1,5 @@
 """Worker instructions and their retention."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.cluster.state.machine import StateMachine

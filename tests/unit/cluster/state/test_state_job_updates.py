@@ -1,7 +1,5 @@
 """Updating and putting jobs. Executions that have started keep their definition."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.cluster.state.model.backoff import jitter_offset

@@ -1,7 +1,5 @@
 """Jobs: creation, idempotency, cancellation and timetables."""
 
-from __future__ import annotations
-
 import itertools
 
 import msgspec

@@ -1,7 +1,5 @@
 """Idempotency keys: windows, scopes, duplicates refused, and keys held until the job has ended."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 

@@ -1,7 +1,5 @@
 """Leases: who holds an execution, whose report is accepted, and how it is retried."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.cluster.state.model.records import ExecutionState, JobState, Outcome

@@ -1,7 +1,5 @@
 """Applying entries: order, log time, settings, and what halts a node."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Optional job settings in the state machine: expiry and required tags."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.cluster.state.model.expiry import expires_ms

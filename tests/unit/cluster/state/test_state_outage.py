@@ -1,7 +1,5 @@
 """Many jobs fail at once: their retries spread out, at a bounded cost in the log."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """A run's previous success outlives the records, a snapshot and the run's time in the archive."""
 
-from __future__ import annotations
-
 import pytest
 
 from compatibility.golden.record import DeadLetterArchive

@@ -1,7 +1,5 @@
 """Pages of records by cursor."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.cluster.state import queries

@@ -1,7 +1,5 @@
 """Queue settings: how they limit leases, and how they change."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.cluster.state.machine import StateMachine

@@ -1,7 +1,5 @@
 """Retention keeps finished records by age, count and size, then removes them completely."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

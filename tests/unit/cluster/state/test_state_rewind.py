@@ -1,7 +1,5 @@
 """Setting log time back after it was ten years ahead: nothing is lost, doubled or early."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.cluster.dispatch.recurring import catchup

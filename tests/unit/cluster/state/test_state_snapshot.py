@@ -1,7 +1,5 @@
 """Snapshots are complete and equal on every node, and invalid ones are rejected."""
 
-from __future__ import annotations
-
 import gc
 
 import msgspec

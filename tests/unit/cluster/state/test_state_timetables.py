@@ -1,7 +1,5 @@
 """Recurring jobs in the state machine: advancing, overlap, pause, trigger and backfill."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

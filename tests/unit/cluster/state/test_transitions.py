@@ -1,7 +1,5 @@
 """The transition table, the function that enforces it and the diagram drawn from it."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import subprocess

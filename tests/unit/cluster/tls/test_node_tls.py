@@ -32,7 +32,7 @@ def served(tls, client=None):
 @pytest.mark.parametrize("host", ["a.test", "localhost", "127.0.0.1", "::1"])
 def test_issued_tls_certificates_pass_strict_verification(settings, host):
     client = ssl.create_default_context(cafile=settings.tls_files("a").ca_file)
-    client.verify_flags |= ssl.VERIFY_X509_STRICT  # the default from Python 3.13
+    client.verify_flags |= ssl.VERIFY_X509_STRICT  # Python's default
     server = NodeTls(settings, "a").http_server_context()
     assert presented(client, server, host).issuer == authority_of(settings).certificate.subject
 

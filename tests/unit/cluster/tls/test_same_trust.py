@@ -16,19 +16,6 @@ from timeball.cluster.tls.node_tls import NodeTls
 IS_CA = x509.BasicConstraints(ca=True, path_length=None)
 
 
-@pytest.fixture(params=["this Python", "Python 3.13"], autouse=True)
-def _defaults(request, monkeypatch):
-    create = ssl.create_default_context
-
-    def create_strict(*args, **kwargs):
-        context = create(*args, **kwargs)
-        context.verify_flags |= ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
-        return context
-
-    if request.param == "Python 3.13":
-        monkeypatch.setattr(ssl, "create_default_context", create_strict)
-
-
 def without_key_usage(root):
     """A self-signed CA as `openssl req -x509` makes it."""
     key = ec.generate_private_key(ec.SECP256R1())

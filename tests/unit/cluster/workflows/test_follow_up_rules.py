@@ -1,7 +1,5 @@
 """Follow-up jobs and added steps in the state machine."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The memory budget and queue quotas bound everything that users store, and work still finishes."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.sim.checks.sizes import check_sizes

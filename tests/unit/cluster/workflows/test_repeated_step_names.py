@@ -1,7 +1,5 @@
 """Two steps with one name are refused, although a decoded map would keep only the last."""
 
-from __future__ import annotations
-
 import codecs
 
 import msgspec

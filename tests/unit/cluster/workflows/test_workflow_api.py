@@ -1,7 +1,5 @@
 """The workflow endpoints on whole nodes, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """The rules of workflows in the state machine: outcomes, cancel, retry and retention."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """A snapshot whose workflows are inconsistent is refused."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from msgspec.structs import replace

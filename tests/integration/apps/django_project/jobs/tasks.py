@@ -6,7 +6,6 @@ import threading
 import time
 from fractions import Fraction
 
-import django
 from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.conf import settings
@@ -18,7 +17,7 @@ from django.utils import timezone, translation
 import timeball.client
 from timeball import App
 
-if django.VERSION < (6,):
+if apps.is_installed("django_tasks"):
     from django_tasks import signals, task
 else:
     from django.tasks import signals, task

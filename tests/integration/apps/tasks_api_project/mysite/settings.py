@@ -2,8 +2,6 @@
 
 from pathlib import Path
 
-import django
-
 DEBUG = True
 SECRET_KEY = "for development only"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
@@ -12,8 +10,6 @@ DATABASES = {
 }
 
 INSTALLED_APPS = ["shop", "timeball.client.django"]
-if django.VERSION < (6,):
-    INSTALLED_APPS.append("django_tasks")
 
 # Without the option URLS, the backend reads TIMEBALL_URLS, or uses the addresses of `timeball dev`.
 TASKS = {

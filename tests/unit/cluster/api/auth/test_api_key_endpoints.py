@@ -1,7 +1,5 @@
 """The /v1/apikeys endpoints and admin events, on whole nodes in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """The audit log: what an entry says, who sees it, and how long it is kept."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

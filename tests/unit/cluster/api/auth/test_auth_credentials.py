@@ -1,7 +1,5 @@
 """Where keys come from and where they go: the configuration, withdrawals and the head cache."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Every endpoint is tried with every kind of key. A rejected request changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import json

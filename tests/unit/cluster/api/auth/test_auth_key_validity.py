@@ -1,7 +1,5 @@
 """When a key starts and stops working: on lagging and cut-off nodes, and for open requests."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

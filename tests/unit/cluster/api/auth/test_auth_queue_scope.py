@@ -1,7 +1,5 @@
 """Keys that are limited to different queues cannot collide, and each sees only its own queues."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

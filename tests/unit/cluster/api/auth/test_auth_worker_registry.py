@@ -1,7 +1,5 @@
 """The list of workers across queue-limited keys and leader changes, and metrics by task."""
 
-from __future__ import annotations
-
 from support.auth_nodes import AuthNodes
 from support.raft_harness import virtual
 from timeball.cluster.monitoring.activity import LABELLED_TASKS

@@ -40,7 +40,10 @@ async def test_only_a_current_token_of_the_issuer_for_this_audience_is_accepted(
         ('"aud"', PROVIDER.token("admin", aud=None)),
         ("another issuer", PROVIDER.token("admin", iss="https://id.example")),
         ("not signed", jwt.encode(claims, None, "none")),
-        ("not signed", jwt.encode(claims, "s" * 32, "HS256", {"kid": "first"})),
+        (
+            "not signed",
+            jwt.encode(claims, jwt.Key.load("s" * 32, "HS256"), headers={"kid": "first"}),
+        ),
         ("not signed", Provider().token("admin")),
         ("name_claim", PROVIDER.token("admin", email=None)),
         ("not verified", PROVIDER.token("admin", email_verified=False)),

@@ -49,7 +49,7 @@ def signed(claims, kind, algorithm):
         signer.register_algorithm(algorithm, family(kind))
     claims = {name: value for name, value in claims.items() if value is not None}
     payload = json.dumps({"exp": 2**32, **claims}).encode()
-    return signer.encode(payload, private_key(kind), algorithm)
+    return signer.encode(payload, jwt.Key.load(private_key(kind), algorithm, jws=signer))
 
 
 async def start(tmp_path, keys, encoding="utf-8", **settings):

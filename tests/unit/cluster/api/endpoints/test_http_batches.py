@@ -1,7 +1,5 @@
 """Job batches: the effect of one invalid job, and what a minimal response omits."""
 
-from __future__ import annotations
-
 import pytest
 
 BATCH = "/v1/jobs/batch"

@@ -1,7 +1,5 @@
 """The deliveries in one response share equal values, and nothing else."""
 
-from __future__ import annotations
-
 from timeball.cluster.api.views.executions import deliveries
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.state.indexes.identities import Identities

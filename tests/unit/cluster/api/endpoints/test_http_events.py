@@ -1,7 +1,5 @@
 """The event stream without sockets: its start position, its content and its end."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import AsyncIterator

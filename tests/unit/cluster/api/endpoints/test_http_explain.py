@@ -1,7 +1,5 @@
 """Explain and preview: the outcomes of a job's past occurrences, and its upcoming runs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Changes over HTTP: update, put by name, pause, resume, trigger and backfill."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

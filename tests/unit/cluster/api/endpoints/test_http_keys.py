@@ -1,7 +1,5 @@
 """Idempotency keys over HTTP: valid options, errors, and the effect of repeated requests."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 from typing import Any

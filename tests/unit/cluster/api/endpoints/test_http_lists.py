@@ -1,7 +1,5 @@
 """Time filters on lists, and pagination that neither repeats nor skips items."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.cluster.state import queries

@@ -1,7 +1,5 @@
 """Every integer field of every request is parsed strictly, and errors name the field."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Any

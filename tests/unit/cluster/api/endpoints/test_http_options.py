@@ -1,7 +1,5 @@
 """Optional job settings over HTTP: concurrency keys, required tags, tags and expiry."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Queues over HTTP: their status, changes to their settings, and draining."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Report batches: each item gets its own verdict, independent of the others."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Schedules on the wire: parsing, rendering, and the field that each error names."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """`Prefer: wait=`: which requests wait, for how long, and what wakes them."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Worker instructions over HTTP, and invalid worker names."""
 
-from __future__ import annotations
-
 import pytest
 
 from timeball.cluster.state.schema import bounds
