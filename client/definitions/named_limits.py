@@ -35,7 +35,7 @@ from timeball.client.messages import (
     tenant_text,
 )
 from timeball.client.messages.validation import suggestion
-from timeball.client.values.annotations import signature_of
+from timeball.client.runtime.signatures import signature_of
 
 _KEY_TYPES = "a string, an integer, a UUID, a date, an enum, None or a tuple of those"
 _CUT_MARK = re.compile(r"(%2?)?#[0-9a-f]{32}\Z")

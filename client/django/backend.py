@@ -43,9 +43,9 @@ from timeball.client.outbox.at_commit import cluster_id
 from timeball.client.outbox.destination import django_writer
 from timeball.client.outbox.table import OutboxTable, StoredRow
 from timeball.client.outbox.waiting import COMMIT_PREFIX
+from timeball.client.runtime.signatures import signature_of
 from timeball.client.tasks import Envelope, Task
 from timeball.client.tasks.tenants import TenantArgument, checked_path, tenant_argument
-from timeball.client.values.annotations import signature_of
 
 _OPTIONS = (
     *BACKEND_WHERE,

@@ -5,7 +5,7 @@ from typing import Any
 
 from timeball.client.definitions.named_limits import AnyLimit, Limit, as_limits, resolve_limits
 from timeball.client.messages import LimitUse
-from timeball.client.values.annotations import signature_of
+from timeball.client.runtime.signatures import signature_of
 
 _ATTRIBUTE = "timeball_limits"
 

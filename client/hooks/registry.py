@@ -23,8 +23,8 @@ from typing import Any, Literal
 from timeball.client.messages import clip
 from timeball.client.runtime import django_project
 from timeball.client.runtime.running import EXECUTION
+from timeball.client.runtime.signatures import signature_of
 from timeball.client.transport.scopes import can_wait_for, current_loop
-from timeball.client.values.annotations import signature_of
 
 Hook = Callable[[Any], object]
 HookKind = Literal[

@@ -4,6 +4,8 @@ Such a job requires worker tags that only a worker with `--allow-commands` offer
 worker claims it, whatever its release.
 """
 
+from __future__ import annotations
+
 import os
 import re
 from collections.abc import Iterable

@@ -15,6 +15,8 @@ and kills the rest of the group immediately afterwards. The id stays reserved wh
 members; an empty group's id could only be reused in that instant.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import errno

@@ -6,6 +6,8 @@ and an `Idempotency-Key` that is the same on every attempt. `http_status` interp
 Each request has a new connection, because a server may close an idle one just as it is reused.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import logging

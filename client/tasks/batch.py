@@ -49,12 +49,13 @@ from timeball.client.hooks.registry import AsyncCaller, Hook, call_blocking
 from timeball.client.messages import MAX_BATCH, MAX_DELAY_MS, Batch
 from timeball.client.messages.tasks import batch_key
 from timeball.client.messages.validation import suggestion
+from timeball.client.runtime.signatures import signature_of
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.endings import reaction_arguments
 from timeball.client.tasks.envelope import envelope_of
 from timeball.client.tasks.step_arguments import decode_with_parents, read_parents
 from timeball.client.tasks.tenants import TenantArgument
-from timeball.client.values.annotations import Unresolved, fields_of, members, resolve, signature_of
+from timeball.client.values.annotations import Unresolved, fields_of, members, resolve
 from timeball.client.values.equality import own_verdict
 from timeball.client.values.numpy_values import is_array_class
 from timeball.client.values.plain import copy_plain

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from inspect import Parameter
 from typing import Any
 
-from timeball.client.values.annotations import signature_of
+from timeball.client.runtime.signatures import signature_of
 
 
 class CallShape:

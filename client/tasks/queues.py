@@ -1,5 +1,7 @@
 """The queue limits that apps declare: `App.queue`, and the request that applies them."""
 
+from __future__ import annotations
+
 import logging
 import sys
 from collections.abc import Iterable, Sequence

@@ -31,9 +31,9 @@ from timeball.client.messages import (
     ResultTypes,
     split_result,
 )
+from timeball.client.runtime.signatures import signature_of
 from timeball.client.transport.encoding import encode_request
 from timeball.client.values import codecs, numpy_values, utc_offsets
-from timeball.client.values.annotations import signature_of
 from timeball.client.values.decoders import has_other_keys
 from timeball.client.values.plain import pack, to_plain, with_native_types
 from timeball.client.values.rewriting import Altered

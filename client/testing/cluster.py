@@ -1,5 +1,7 @@
 """`VirtualCluster`: the virtual cluster for asyncio tests."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator, Sequence

@@ -11,11 +11,11 @@ from typing import Any
 from timeball.client.definitions.headers import is_reserved
 from timeball.client.messages import JobView
 from timeball.client.runtime import django_project
+from timeball.client.runtime.signatures import signature_of
 from timeball.client.tasks import Task
 from timeball.client.tasks.arguments import InvalidArguments
 from timeball.client.tasks.envelope import envelope_of
 from timeball.client.testing.inline_node import InlineJob
-from timeball.client.values.annotations import signature_of
 from timeball.client.values.plain import have_equal_parts
 
 _SHOWN = 10

@@ -1,5 +1,7 @@
 """HTTP/1.1 for both transports, without I/O: URLs, request bytes and the response parser."""
 
+from __future__ import annotations
+
 import math
 import ssl
 import time

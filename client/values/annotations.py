@@ -3,7 +3,6 @@
 import dataclasses
 import functools
 import inspect
-from annotationlib import Format
 from collections import abc
 from collections.abc import Callable, Iterable, Sequence
 from types import SimpleNamespace, UnionType
@@ -27,13 +26,6 @@ class Unresolved(TypeError):
             f"{what}: cannot resolve {name} in its annotation; define or import it at module "
             "level, outside of `if TYPE_CHECKING`"
         )
-
-
-def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
-    """Return a signature, in which a name that is not defined yet is a forward reference."""
-    return inspect.signature(
-        function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF
-    )
 
 
 def resolve(function: Callable[..., Any], annotation: Any) -> Any:

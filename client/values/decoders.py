@@ -16,6 +16,7 @@ import msgspec
 
 from timeball.client.messages import clip
 from timeball.client.messages.validation import explain, one_of
+from timeball.client.runtime.signatures import signature_of
 from timeball.client.values import codecs, pydantic_models
 from timeball.client.values.annotations import (
     LISTS,
@@ -27,7 +28,6 @@ from timeball.client.values.annotations import (
     is_typed_dict,
     members,
     parts,
-    signature_of,
 )
 from timeball.client.values.plain import (
     add_tags,

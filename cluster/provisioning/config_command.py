@@ -128,7 +128,8 @@ def _summary(settings: Settings) -> Iterator[tuple[str, str]]:
         yield "sign-on", f"tokens of {sso.issuer} for {sso.audience}, in the header {sso.header}"
         yield "  clients", ", ".join((sso.audience, *sso.trusted_clients))
         for key in SigningKeys(settings).current:
-            yield "  key", f"{key.key_id or 'without an id'} for {', '.join(key.algorithms)}"
+            algorithms = ", ".join(one.algorithm_name for one in key.bound)
+            yield "  key", f"{key.key_id or 'without an id'} for {algorithms}"
         for grant in sso.grants:
             who = ", ".join((*grant.groups, *grant.people))
             yield f"  {grant.role}", f"{who} in {', '.join(grant.queues) or 'all queues'}"

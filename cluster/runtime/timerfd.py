@@ -6,16 +6,14 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 
+from timeball._system.clocks import HAS_TIMERFD
 from timeball.cluster.runtime.timers import AlignedTimers, LoopTimers, Timers
-
-AVAILABLE = hasattr(os, "timerfd_create")
-"""Whether this system has timerfd."""
 
 
 @contextmanager
 def best_timers() -> Iterator[Timers]:
     """Yield the most precise timers that this system has for the running loop."""
-    if not AVAILABLE:
+    if not HAS_TIMERFD:
         yield LoopTimers()
         return
     call_soon = asyncio.get_running_loop().call_soon

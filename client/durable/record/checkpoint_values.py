@@ -18,8 +18,9 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionContext, masker_of
 from timeball.client.messages import TYPES_KEY, ResultTypes, split_result
 from timeball.client.messages.internal_records import HANDLES_KEY
+from timeball.client.runtime.signatures import signature_of
 from timeball.client.tasks.definition import Task
-from timeball.client.values.annotations import members, resolve, signature_of
+from timeball.client.values.annotations import members, resolve
 from timeball.client.values.plain import to_builtins
 from timeball.client.values.rewriting import Altered
 from timeball.client.values.simple import is_storable

@@ -1,5 +1,7 @@
 """The C library, for functions that only some systems have."""
 
+from __future__ import annotations
+
 import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING

@@ -1,7 +1,9 @@
-"""How exact the monotonic clock is. A kernel without high-resolution timers ticks coarsely."""
+"""How exact this system's monotonic clock and its timers are."""
 
+import os
 import time
 
+HAS_TIMERFD = hasattr(os, "timerfd_create")
 _MILLISECOND_S = 0.001
 
 

@@ -10,8 +10,8 @@ from typing import Any, Literal
 from timeball.client.hooks.around import as_context_manager
 from timeball.client.hooks.registry import is_generator
 from timeball.client.runtime.django_project import allowing_queries
+from timeball.client.runtime.signatures import signature_of
 from timeball.client.transport.scopes import ContextValue
-from timeball.client.values.annotations import signature_of
 
 Hook = Callable[[], object]
 """A plain or async function without arguments."""

@@ -20,6 +20,8 @@ runs one itself, and then ends its stuck threads with `hand_over`.
 The supervisor kills a process in which no thread can run, 30 s after its leases have expired.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import logging

@@ -1,5 +1,7 @@
 """`manage.py timeball_worker`: `timeball worker` for all the tasks of a Django project."""
 
+from __future__ import annotations
+
 from typing import TYPE_CHECKING, Any
 
 import click

@@ -118,3 +118,37 @@ def test_unresolvable_parameter_type_is_named_in_the_error(define):
     module = define(LATER.replace("(count: int)", "(count: Missing)"))
     with pytest.raises(TypeError, match="'count' of task 'receipts': cannot resolve 'Missing'"):
         module.receipts.envelope(1)
+
+
+ONLY_FOR_TYPES = """
+from typing import TYPE_CHECKING
+from timeball.client import App, on_startup
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from timeball import TaskRun
+
+app = App("shop")
+account = app.limit("account", max_concurrency=1)
+seen = []
+
+def domain(email: str) -> Iterator[str] | str:
+    return email.split("@")[1]
+
+@app.task(limits=[account.per(domain)])
+def greet(email: str) -> None: ...
+
+@app.after_run
+def note(run: TaskRun) -> None:
+    seen.append("ran")
+
+@on_startup
+def connect() -> Iterator[None]:
+    yield
+"""
+
+
+async def test_hooks_and_keys_may_have_types_that_only_a_type_checker_imports(define):
+    module = define(ONLY_FOR_TYPES)
+    await run(module.greet, "ada@example.com")
+    assert module.seen == ["ran"]

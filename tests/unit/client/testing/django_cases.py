@@ -10,6 +10,7 @@ import warnings
 from datetime import timedelta
 from functools import partial
 from importlib import import_module
+from typing import TYPE_CHECKING
 
 import django
 from django.conf import settings
@@ -58,6 +59,9 @@ from timeball.client.testing import (  # noqa: E402
 )
 from timeball.client.testing.cluster import URL  # noqa: E402
 
+if TYPE_CHECKING:
+    from numbers import Real as Divisor
+
 django_task = import_module("django.tasks").task
 rows = Row.objects.filter(app_label="shop")
 
@@ -97,7 +101,7 @@ def count_in_middleware() -> int:
 
 
 @django_task()
-def divide(by):
+def divide(by: Divisor):
     return rows.count() / by
 
 

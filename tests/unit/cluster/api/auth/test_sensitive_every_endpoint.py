@@ -9,7 +9,7 @@ import logging
 import re
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any
+from typing import Any, get_type_hints
 from urllib.parse import unquote
 
 import pydantic
@@ -105,7 +105,7 @@ def test_every_option_is_covered_or_cannot_have_an_argument():
     others = "|".join([IN_DECORATORS, REFUSED_IF_SENSITIVE, NAMES_OF_CODE, WITHOUT_TEXT])
     assert {name for name in names if not re.fullmatch(others, name)} == OPTIONS.keys()
     methods = inspect.getmembers(Limit, inspect.isfunction)
-    chained = {n for n, f in methods if n[0] != "_" and f.__annotations__["return"] == "Limit"}
+    chained = {n for n, f in methods if n[0] != "_" and get_type_hints(f)["return"] is Limit}
     assert chained == limit_uses(plain, SECRET).keys()
 
 
