@@ -190,7 +190,7 @@ def generate_c() -> list[Extension]:
     number_literals_per_module()
     number_temporaries_per_module()
     hide_declarations()
-    throw_with_one_argument()
+    avoid_deprecations()
     return extensions
 
 
@@ -236,14 +236,14 @@ def hide_declarations() -> None:
     NAME_DECLARATIONS.write_text(text[:start] + hidden + text[end:], "utf-8")
 
 
-def throw_with_one_argument() -> None:
-    """Make a compiled `await` pass on an exception in the form that Python does not deprecate.
-
-    Otherwise a cancellation raises `DeprecationWarning` wherever warnings are errors.
-    """
+def avoid_deprecations() -> None:
+    """Patch mypyc's runtime, which would raise `DeprecationWarning` where warnings are errors."""
     path = GENERATED / "misc_ops.c"
     text = path.read_text("utf-8")
+    # A compiled `await` passes on a cancellation in a deprecated form.
     text = text.replace("(_m, type, value, traceback, NULL)", "(_m, value, NULL)")
+    # This loader has a guessed path. A traceback warns if it differs from that of `__spec__`.
+    text = text.replace('PyObject_SetAttrString(modobj, "__loader__", loader)', "0")
     path.write_text(text, "utf-8")
 
 

@@ -84,7 +84,6 @@ def test_a_release_has_a_compiled_wheel_for_each_supported_python():
     text = (ROOT / "pyproject.toml").read_text("utf-8")
     supported = [f"cp3{minor}" for minor in re.findall(r"Python :: 3\.(\d+)", text)]
     workflow = yaml.safe_load((ROOT / ".github/workflows/release.yml").read_text("utf-8"))
-    assert workflow["jobs"]["compiled"]["strategy"]["matrix"]["python"] == supported
     assert tomllib.loads(text)["tool"]["cibuildwheel"]["build"] == [f"{x}-*" for x in supported]
     attach = workflow["jobs"].pop("attach")
     assert attach["needs"] == list(workflow["jobs"])

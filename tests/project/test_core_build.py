@@ -6,6 +6,7 @@ mypyc changes the meaning of some constructs (docs/internals/compiled-core.md).
 import ast
 import gc
 import importlib
+import linecache
 import os
 import subprocess
 import sys
@@ -84,6 +85,11 @@ def test_compiled_module_is_imported_instead_of_its_source(compiled_modules: lis
         assert Path(str(module.__file__)).name == expected.name
 
 
+def test_a_traceback_through_a_compiled_module_does_not_warn(compiled_modules: list[Path]) -> None:
+    for source in compiled_modules:
+        assert linecache.lazycache(f"unread/{source}", vars(module_of(source)))
+
+
 def test_no_compiled_module_is_older_than_its_source(compiled_modules: list[Path]) -> None:
     for source in compiled_modules:
         changed_ns = (ROOT / source).stat().st_mtime_ns
@@ -101,8 +107,11 @@ def test_compiled_client_modules_need_no_dependency_of_the_server(
     subprocess.run([sys.executable, "-P", "-c", program], check=True)
 
 
-def test_mypyc_has_the_call_that_the_build_replaces() -> None:
-    call = "(_m, type, value, traceback, NULL)"
+@pytest.mark.parametrize(
+    "call",
+    ["(_m, type, value, traceback, NULL)", 'PyObject_SetAttrString(modobj, "__loader__", loader)'],
+)
+def test_mypyc_has_the_calls_that_the_build_replaces(call: str) -> None:
     runtime = Path(importlib.import_module("mypyc").__path__[0], "lib-rt/misc_ops.c")
     assert call in (ROOT / "setup.py").read_text()
     assert runtime.read_text().count(call) == 1
