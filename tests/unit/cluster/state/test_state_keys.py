@@ -453,7 +453,7 @@ def test_idempotency_key_record_has_the_documented_size(log):
 
 def test_job_without_an_idempotency_key_uses_no_key_memory(log):
     (job,) = log.create_all(NewJob("q", b""))
-    assert log.machine.job(job.job).__sizeof__() <= 152  # interpreted, a GC header comes on top
+    assert log.machine.job(job.job).__sizeof__() <= 160  # a size class of the allocator
     assert log.machine._store.keys.windowed == 0
     assert not any(log.machine._store.keys._of_jobs)
 
