@@ -43,7 +43,6 @@ _LOST = (Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)
 _EXPECTED_ERRORS = {
     *("PlannedFailure", "NonRetryable", "ChildFailed"),  # of the program
     *("NotCaughtUp", "OutcomeUnknown", "StorageFull", "Unavailable"),  # of an outage
-    "StreamOutOfMemory",  # of a full cluster
     *("FollowUpsRefused", "WorkflowRefused", "WorkflowCancelled", "WorkflowFailed"),
 }
 
@@ -119,6 +118,9 @@ class MixedChecker:
 
     def __init__(self, around: Environment) -> None:
         self.around, self._violated = around, around.violated
+        self._expected_errors = set(_EXPECTED_ERRORS)
+        if around.limits.max_state_bytes:
+            self._expected_errors.add("StreamOutOfMemory")
         self.counts: Counter[str] = Counter()
         self.state = StateMachine()
         self.runs: dict[str, Tracked] = {}
@@ -247,7 +249,7 @@ class MixedChecker:
             error = one.latest.error
             # A worker that stops cannot give back a job whose only attempt has started.
             is_stopped = error and error.message == ONLY_START and retry_of(one).max_attempts == 1
-            if error and error.error_type not in _EXPECTED_ERRORS and not is_stopped:
+            if error and error.error_type not in self._expected_errors and not is_stopped:
                 self._violated(f"job_error: {run} has failed with {error}")
         if one.finished_ms not in (0, run.ended_ms):
             self.progress += 1
