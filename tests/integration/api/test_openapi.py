@@ -89,7 +89,7 @@ FRACTION = r"Expected `[^`]*\bint\b[^`]*`, got `float`"
 BETWEEN_FIELDS = ("give either `version` or `execution_id`", "must be a version of the same app")
 BETWEEN_FIELDS += ("allowed only with `job`", "needs `queues`: a key for all queues")
 BETWEEN_FIELDS += ("the action `retry_parked` needs it", "only `go_on` and `retry_parked` accept")
-BETWEEN_FIELDS += ("this name is put twice",)
+BETWEEN_FIELDS += ("this name is put twice", "expected at most 1000000 for a queue")
 BESIDE_STEPS = "has no effect on a job with `steps`: set it on the steps"
 
 DOCUMENT = build()
@@ -326,6 +326,9 @@ class Fuzzed:
             if case.path == "/v1/store/uses":
                 for user in case.body["users"]:
                     user["queue"] = "stored"
+            if case.path == "/v1/outbox/report":
+                for rows in case.body["unsent"]:
+                    rows["queue"] = "reported"
             if "versions" in case.body:
                 case.body["versions"] = ["declaring@1"]
             if case.path == "/v1/declarations/check":
