@@ -163,7 +163,7 @@ class Features:
 
         def write() -> None:
             # The workers relay from this file, and one may be frozen while it holds the lock.
-            with closing(sqlite3.connect(self._database, TIMEOUT_MS / 1_000)) as connection:
+            with closing(sqlite3.connect(self._database, timeout=TIMEOUT_MS / 1_000)) as connection:
                 connection.execute("BEGIN IMMEDIATE")
                 self._task.using(connection).enqueue(item)
                 connection.execute("COMMIT" if commits else "ROLLBACK")

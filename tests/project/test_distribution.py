@@ -164,11 +164,14 @@ def test_every_module_imports_in_a_clean_environment(installed: Path, tmp_path: 
     assert len(names) > 30
     program = "import importlib, sys\nfor name in sys.argv[1:]: importlib.import_module(name)"
     models = "timeball.client.django.outbox.models"  # Django imports it once it has settings
+    command = "timeball.client.django.management.commands.test"  # and this after its apps
     names.remove(models)
+    names.remove(command)
     program += (
         "\nimport django.conf"
-        "\ndjango.conf.settings.configure(INSTALLED_APPS=['timeball.client.django.outbox'])"
-        f"\ndjango.setup()\nassert {models!r} in sys.modules"
+        "\napps = ['timeball.client.django', 'timeball.client.django.outbox']"
+        "\ndjango.conf.settings.configure(INSTALLED_APPS=apps)"
+        f"\ndjango.setup()\nassert {models!r} in sys.modules\nimport {command}"
     )
     done = run(installed, "-W", "error", "-c", program, *names, cwd=tmp_path)
     assert done.returncode == 0, done.stderr

@@ -202,7 +202,7 @@ def after_commit(atomic: Sequence[BaseDatabaseWrapper], action: Callable[[], obj
     for connection in atomic:
         connection.on_commit(committed)
         # Django drops a callback only with the savepoints of the enclosing blocks. A job must also
-        # go with one of `transaction.savepoint()`, as the rows beside it do.
+        # go with one of `savepoint_create()`, as the rows beside it do.
         callbacks: list[Any] = connection.run_on_commit
         callbacks[-1] = (SavepointsSoFar(connection), *callbacks[-1][1:])
 

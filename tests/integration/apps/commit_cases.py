@@ -204,7 +204,7 @@ class Committing(Case):
         with RecordingCluster() as cluster:
             with atomic():
                 confirm.enqueue("before")
-                savepoint = transaction.savepoint()
+                savepoint = transaction.savepoint_create()
                 confirm.enqueue("lost")
                 review.enqueue("lost")
                 confirm.put_schedule("lost", DAILY, "lost")

@@ -59,8 +59,8 @@ def test_machine_description_works_without_linux_only_calls(tmp_path):
 import json, os, pathlib, sys
 import timeball.bench.cli
 from timeball.bench.harness import machine as surroundings
-from timeball.cluster.runtime import timerfd as alarm
-assert not (alarm.AVAILABLE or hasattr(os, "fdatasync") or surroundings.read_processors())
+from timeball._system.clocks import HAS_TIMERFD
+assert not (HAS_TIMERFD or hasattr(os, "fdatasync") or surroundings.read_processors())
 print(json.dumps(surroundings.describe(surroundings.measure_speed(pathlib.Path(sys.argv[1])))))
 """
     output = subprocess.check_output([sys.executable, "-c", program, tmp_path], env=ENVIRONMENT)

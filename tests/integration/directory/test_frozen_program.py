@@ -1,6 +1,8 @@
 """A program that PyInstaller has built runs its worker."""
 
 import sys
+import sysconfig
+from pathlib import Path
 
 import pytest
 
@@ -11,6 +13,8 @@ pytestmark = pytest.mark.timeout(600)
 
 PROGRAM = """
 import sys
+import sysconfig
+from pathlib import Path
 from timeball import App, Cron, current_execution
 
 app = App("shop")
@@ -32,6 +36,8 @@ print(job.result())
 
 @pytest.fixture(scope="module")
 def program(tmp_path_factory):
+    if not Path(*sysconfig.get_config_vars("LIBDIR", "INSTSONAME")).exists():
+        pytest.skip("PyInstaller needs a Python with its shared library")
     home = tmp_path_factory.mktemp("frozen")
     run(sys.executable, "-m", "venv", "--without-pip", "venv", cwd=home).check_returncode()
     python, sources = home / "venv/bin/python", copy_sources(home / "sources")

@@ -35,7 +35,7 @@ done
 """
 _KEPT = sorted(
     path
-    for path in {sys.base_prefix, sys.prefix, str(Path(__file__).resolve().parents[3])}
+    for path in set(map(os.path.realpath, (sys.base_prefix, sys.prefix, Path(__file__).parents[3])))
     if path.startswith(("/opt/", "/var/lib/"))
 )
 """Python and this checkout stay visible if they are in a directory that machines replace."""
