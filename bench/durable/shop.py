@@ -118,8 +118,8 @@ async def fulfil(order: int, gate: str) -> str:
     # This is outside a checkpoint on purpose: each replay records the value that it got, and
     # `faults.order_violations` compares them.
     _record("stored", order, "charge", charge.id)
-    # This imitates a deploy: runs that began without this checkpoint must resume with it.
-    if _setup.release > 1:
+    # This imitates a deploy: runs that have passed this point resume without the checkpoint.
+    if _setup.release > 1 and await run.patched("added fee"):
         fee = await run.checkpoint("fee", _charge, order, "fee", "")
         _record("stored", order, "fee", fee.id)
     await run.sleep("cooling off", timedelta(milliseconds=SLEEP_MS))
