@@ -48,14 +48,10 @@ def _wine_command() -> list[str]:
 def install() -> None:
     """Set up what is missing, and install the wheel with the packages of the tests."""
     HOME.mkdir(parents=True, exist_ok=True)
+    if not (_BASE_PYTHON / "python.exe").exists():
+        _download_python()
     if not (_DEBIAN.exists() or _has_recent_wine()):
         _unpack_wine()
-    if not (_BASE_PYTHON / "python.exe").exists():
-        _run(
-            *("micromamba", "create", "--yes", "--quiet", "--prefix", _BASE_PYTHON),
-            *("--platform", "win-64", "--override-channels", "--channel", "conda-forge"),
-            f"python={PYTHON_VERSION}",
-        )
     if not _VENV.exists():
         _run(*_wine_command(), _BASE_PYTHON / "python.exe", "-m", "venv", "--without-pip", _VENV)
     uv = Path(sys.executable).with_name("uv")
@@ -68,6 +64,19 @@ def install() -> None:
         *("--target", _VENV / "Lib" / "site-packages", "--reinstall-package", "timeball"),
         f"timeball[test] @ {wheel.as_uri()}",
     )
+
+
+def _download_python() -> None:
+    from project import release_check  # only `--install` needs PYTHONPATH
+
+    try:
+        _run(
+            *("micromamba", "create", "--yes", "--quiet", "--prefix", _BASE_PYTHON),
+            *("--platform", "win-64", "--override-channels", "--channel", "conda-forge"),
+            f"python={PYTHON_VERSION}",
+        )
+    except OSError, subprocess.CalledProcessError:
+        release_check.cannot_run(f"micromamba cannot install Python {PYTHON_VERSION} for Windows")
 
 
 def _has_recent_wine() -> bool:

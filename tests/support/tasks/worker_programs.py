@@ -107,11 +107,13 @@ async def open_project(directory, urls):
     """Yield a project, and end its programs afterwards."""
     async with DEVELOPER.client(urls) as client:
         project = Project(directory, client, urls)
-        yield project
-        for program in project.programs:
-            with contextlib.suppress(ProcessLookupError, TimeoutError):
-                program.process.terminate()
-                await asyncio.wait_for(program.process.wait(), 10)
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(program.process.pid, signal.SIGKILL)
-            await program.exit_code()
+        try:
+            yield project
+        finally:
+            for program in project.programs:
+                with contextlib.suppress(ProcessLookupError, TimeoutError):
+                    program.process.terminate()
+                    await asyncio.wait_for(program.process.wait(), 10)
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(program.process.pid, signal.SIGKILL)
+                await program.exit_code()
