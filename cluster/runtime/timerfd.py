@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 
-from timeball._system.clocks import HAS_TIMERFD
+from timeball._system.clocks import HAS_TIMERFD, open_timerfd, set_timerfd
 from timeball.cluster.runtime.timers import AlignedTimers, LoopTimers, Timers
 
 
@@ -27,7 +27,7 @@ class TimerFd:
 
     def __init__(self, callback: Callable[[], None]) -> None:
         self._loop = asyncio.get_running_loop()
-        self._fd = os.timerfd_create(time.CLOCK_MONOTONIC)
+        self._fd = open_timerfd()
         # The descriptor is never read, which saves a system call. It stays readable until the next
         # `set`, so `AlignedTimers` sets it after every callback.
         self._loop.add_reader(self._fd, callback)
@@ -37,7 +37,7 @@ class TimerFd:
         """Fire at a time of `time.monotonic_ns`, replacing the previous time. 0 disarms."""
         if not self._closed:  # otherwise the descriptor may have been reused
             # The time is absolute, so a delay before this call does not make the timer late.
-            os.timerfd_settime_ns(self._fd, flags=os.TFD_TIMER_ABSTIME, initial=at_ns)
+            set_timerfd(self._fd, at_ns)
 
     def close(self) -> None:
         """Close the file descriptor. The timer never fires again."""
