@@ -69,6 +69,7 @@ def install() -> None:
 def _download_python() -> None:
     from project import release_check  # only `--install` needs PYTHONPATH
 
+    shutil.rmtree(_BASE_PYTHON, ignore_errors=True)  # micromamba refuses what a failure has left
     try:
         _run(
             *("micromamba", "create", "--yes", "--quiet", "--prefix", _BASE_PYTHON),
