@@ -55,7 +55,7 @@ from timeball.client.handlers.log_capture import (
     log_for,
     mask_record,
 )
-from timeball.client.handlers.outcomes import Failed, encode_result, failed
+from timeball.client.handlers.outcomes import Failed, encode_result, failed, prepare_tracebacks
 from timeball.client.handlers.process_client import ChildCalls, ClientCall, ClientReply
 from timeball.client.handlers.sqlalchemy_writes import observe_sqlalchemy
 from timeball.client.handlers.stop_handlers import STOP_SIGNALS, install_stop_handler
@@ -172,6 +172,7 @@ def serve(pipe: Connection) -> None:
         os.register_at_fork(after_in_child=pipe.close)
     flush_each_printed_line()
     capture_log_records()
+    prepare_tracebacks()
     child = _Child(pipe)
     with use_client(child.client):
         child.work()

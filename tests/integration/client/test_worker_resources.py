@@ -238,3 +238,27 @@ async def test_stopping_worker_releases_a_job_that_hangs_in_the_unread_log(
             while worker.process.returncode is None:  # noqa: ASYNC110 (`wait` needs the pipe read)
                 await asyncio.sleep(0.1)
         assert (await project.client.wait(job, wait_ms=0)).state == "scheduled"
+
+
+LEAKING_TASK = """\
+import os, resource
+from timeball.client import task
+
+@task(queue="{queue}", run_in="{run_in}")
+def leaks():
+    resource.setrlimit(resource.RLIMIT_NOFILE, (200, 200))
+    while True:
+        os.open(os.devnull, os.O_RDONLY)
+"""
+
+
+@pytest.mark.parametrize("run_in", ["thread", "process"])
+async def test_task_that_has_used_up_the_open_files_fails_with_its_error(
+    tmp_path, shared_cluster, run_in
+):
+    async with open_project(tmp_path, shared_cluster.urls) as project:
+        project.write(LEAKING_TASK.replace("{run_in}", run_in))
+        await (await project.run("worker tasks")).ready()
+        (attempt,) = (await project.ended(await project.call("leaks"))).attempts
+        assert "Too many open files" in attempt.message
+        assert "in leaks" in attempt.backtrace
