@@ -39,8 +39,9 @@ class Webhook(Echo, WebhookRunner):
 @pytest.mark.parametrize("tasks", [(), ("of-app",), ("of-app", "plain")])
 @pytest.mark.parametrize("kind", ["command", "webhook"])
 async def test_runner_gets_only_the_tasks_that_it_names_and_jobs_without_one(kind, tasks):
-    runner = Command("true", tasks=tasks)
-    if kind == "webhook":
+    if kind == "command":
+        runner = Command("true", tasks=tasks)
+    else:
         runner = Webhook("http://127.0.0.1/", most=1, tasks=tasks)
     async with VirtualCluster() as cluster:
         client = cluster.client()
