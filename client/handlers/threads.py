@@ -97,7 +97,7 @@ class _PoolFuture(Future[Any]):
 def _copy_outcome_later(copy: Callable[[Future[Any]], object], future: Future[Any]) -> None:
     """Let asyncio copy an outcome to its own future only after the running task has yielded.
 
-    That copy counts as reading the error. If the work ends quickly, Python 3.13 and later copy
+    That copy counts as reading the error. If the work ends quickly, Python copies
     inside `run_in_executor`, so the next work would count as a reaction to the error.
     """
     if (loop := current_loop()) is None:

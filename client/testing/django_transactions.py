@@ -77,7 +77,7 @@ def _own_statement(
 ) -> object:
     """Give each thread its own text of a query, and so its own prepared statement.
 
-    `sqlite3` caches statements by their text. Since Python 3.12, two threads can get the same one,
+    `sqlite3` caches statements by their text. Two threads can get the same one,
     and then read wrong rows or none.
     """
     if context["connection"].allow_thread_sharing:
