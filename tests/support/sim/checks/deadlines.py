@@ -13,7 +13,9 @@ from typing import Any
 
 from support.sim.loop import Process, SimLoop
 from timeball.client import Client
+from timeball.client.api.durable import HeldWatch
 from timeball.client.definitions.times import duration_ms
+from timeball.client.messages import WATCH_HOLD_MS
 
 SLACK_MS = 10
 """A client rounds to milliseconds, and gives each of its last attempts at least one."""
@@ -27,6 +29,11 @@ _METHODS = {
     if name == "_create_one" or not (name.startswith("_") or name in _UNLIMITED)
 }
 """Each with its parameter `wait_ms`, if it has one. Tasks enqueue through `_create_one`."""
+
+
+def _is_held(items: list[Any]) -> bool:
+    """Whether a write asks the node to hold its response, as a long poll does."""
+    return any(isinstance(getattr(one, "watch", None), HeldWatch) for one in items[:1])
 
 
 class Deadlines:
@@ -43,8 +50,10 @@ class Deadlines:
     def watch(self, client: Client) -> None:
         """Check each later call of a method of this client, and each request that it makes."""
 
-        def of_method(name: str, /, *_: Any, **named: Any) -> int:
+        def of_method(name: str, /, *given: Any, **named: Any) -> int:
             timeout_ms = None if name in _OF_THE_JOB else named.get("timeout_ms")
+            if name == "write_checkpoints" and _is_held(*given):
+                return limit_ms(timeout_ms, WATCH_HOLD_MS)
             wait = _METHODS[name]
             return limit_ms(timeout_ms, named.get("wait_ms", wait.default) if wait else 0)
 

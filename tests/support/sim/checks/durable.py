@@ -357,10 +357,14 @@ class _History:
             self._counts["sleeps"] += 1
             self._check_not_early(new.name, self._deadlines[new.name], when)
 
+    def _may_be_replaced(self, child: str) -> bool:
+        """The children of a lost child were cancelled with it."""
+        return child in self._run.lost_children or self._id in self._run.lost_children
+
     def _check_call(self, call: Stored) -> None:
         self._checker.parents[call.child_id] = self._id
         earlier = self._retried_calls.pop(call.name, call.child_id)
-        if earlier != call.child_id and earlier not in self._run.lost_children:
+        if earlier != call.child_id and not self._may_be_replaced(earlier):
             self._violated("child_once", f"{call.name} created {earlier} and {call.child_id}")
         if call.status == "done" and call.value != call.child_id:
             self._violated("child_once", f"{call} does not have its child's result")

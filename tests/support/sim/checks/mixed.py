@@ -28,6 +28,7 @@ from support.sim.mixed.programs import UNDO
 from timeball.client import ExecutionContext, messages
 from timeball.client.worker.lease import ONLY_START
 from timeball.cluster.state.machine import ApplyResult, StateMachine
+from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
@@ -212,7 +213,10 @@ class MixedChecker:
             if not (one := run.execution).finished_ms
             and state.execution(one.job.id, one.nominal_ms)
         }
+        # One entry may cancel a child and resume it with its parent. It gives up its key then.
+        cancelled = {f"{x[3]}-{x[4]}" for x in applied.events if x[0] == EventKind.CANCELLED}
         for run in runs:
+            run.holds_key &= run.id not in cancelled
             self.requests.follow(run)
             self._follow(run)
         self.reactions.applied(state, applied)
