@@ -93,6 +93,9 @@ _NEED_LIVE_JOB = (
     "backfill_job",
 )
 
+_LIFTED = StoredAnswer(0, False, b"")
+"""Replaces a stored refusal, and `refusal_of` ignores it."""
+
 
 class ReadLog:
     """The answers of one call of a handler, and of the earlier runs. Any thread may use it."""
@@ -303,11 +306,15 @@ class ReadLog:
         return decode(answer.value, type=Problem)
 
     def is_tried_again(self, request: str) -> bool:
-        """Whether `start_over` has lifted the next refusal of a request."""
+        """Whether the next refusal of a request has been lifted."""
         return f"{_REFUSED}{request} {self._asked[request] + 1}" in self._earlier
 
     def add_refusal(self, request: str, problem: Problem) -> None:
         self._add(f"{_REFUSED}{request} {self._count(request)}", 0, problem)
+
+    def allow_retry(self, request: str) -> None:
+        """Record a request without an outcome as a refusal that is already lifted."""
+        self._keep(f"{_REFUSED}{request} {self._count(request)}", _LIFTED)
 
     def keeps_refusal(self) -> bool:
         """Whether this run or an earlier one has got a refusal that still stands."""
@@ -353,8 +360,7 @@ class ReadLog:
             changed = {}
             for key, each in self._latest.items():
                 if key.startswith(_REFUSED) and each.value:
-                    # An empty answer replaces the stored refusal, and `refusal_of` ignores it.
-                    changed[key] = StoredAnswer(0, False, b"")
+                    changed[key] = _LIFTED
                 elif is_snooze and each.asked and not each.is_final:
                     changed[key] = each._replace(asked=0)
             self._latest |= changed
