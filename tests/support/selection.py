@@ -189,7 +189,7 @@ NEEDS_LINUX = {
 NEEDS_UNIX = {
     "runs shell commands": _of_client(
         "runners/test_runner_command.py",
-        "runners/test_runner_jobs.py::test_runner_gets_only_the_tasks_that_it_names_and_jobs_without_one[command",
+        "runners/test_runner_jobs.py::test_runner_gets_only_the_tasks",
         "cli/test_cli_worker.py::test_worker_command_exits_when_its_queue",
     ),
     "sends itself a signal": _of_client(

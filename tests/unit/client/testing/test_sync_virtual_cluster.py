@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import inspect
 import threading
+from annotationlib import Format
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
@@ -219,9 +221,10 @@ def test_sync_virtual_cluster_has_every_method_of_the_async_one() -> None:
         return {name for name in vars(kind) if not name.startswith("_")}
 
     assert public(VirtualCluster) - public(SyncVirtualCluster) == {"way", "elsewhere"}
+    signature = functools.partial(inspect.signature, annotation_format=Format.STRING)
     for name in ("advance", "advance_to", "run_due", "run_until_idle", "__init__"):
-        theirs = inspect.signature(getattr(VirtualCluster, name)).parameters
-        ours = inspect.signature(getattr(SyncVirtualCluster, name)).parameters
+        theirs = signature(getattr(VirtualCluster, name)).parameters
+        ours = signature(getattr(SyncVirtualCluster, name)).parameters
         assert ours == theirs, name
 
 
