@@ -35,17 +35,17 @@ def resolve(function: Callable[..., Any], annotation: Any) -> Any:
     """
     if annotation is inspect.Parameter.empty:
         return Any
-    # A method of `class Box[T]` may name the parameters of its class.
-    classes = type(function.__self__).__mro__ if inspect.ismethod(function) else ()
     # The names in an annotation belong to the function's module, and not to its decorator's.
     function = inspect.unwrap(function)
     if isinstance(function, functools.partial):
         return resolve(function.func, annotation)
     module = inspect.getmodule(function)
     names = getattr(function, "__globals__", vars(module) if module else {})
+    # A method of `class Box[T]` may name the parameters of its class.
+    owner = names.get(getattr(function, "__qualname__", "").rpartition(".")[0])
     parameters = {
         each.__name__: each
-        for scope in (*reversed(classes), function)
+        for scope in (owner, function)
         for each in getattr(scope, "__type_params__", ())
     }
     # One annotation is evaluated alone, so that another's undefined name does not fail it.
