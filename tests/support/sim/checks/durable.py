@@ -92,6 +92,9 @@ class DurableChecker:
         """When the clocks of all nodes moved log time far ahead, which ends waits early."""
         self.parents: dict[str, str] = {}
         """The parent of each child that a checkpoint has named."""
+        self.begun: set[str] = set()
+        self.cleaned_up: set[str] = set()
+        """The executions that were delivered at all, and for a clean-up."""
         self._histories: dict[str, _History] = {}
         self._ended: dict[str, int] = defaultdict(int)
         """By execution: the highest token whose lease is known to have ended."""
@@ -121,6 +124,9 @@ class DurableChecker:
         history = self._history(run, delivery.execution_id)
         table = delivery.durable or messages.Durable(0, [])
         history.add(delivery.token, history.delivered, table, when)
+        self.begun.add(delivery.execution_id)
+        if table.cancelled:
+            self.cleaned_up.add(delivery.execution_id)
 
     def writing(self, run: Run, item: messages.CheckpointWrite) -> None:
         """Note a write that is about to be sent, and whose token may still be valid."""
@@ -358,8 +364,10 @@ class _History:
             self._check_not_early(new.name, self._deadlines[new.name], when)
 
     def _may_be_replaced(self, child: str) -> bool:
-        """The children of a lost child were cancelled with it."""
-        return child in self._run.lost_children or self._id in self._run.lost_children
+        """A lost child's children were cancelled with it. Those with work to keep must resume."""
+        lost = self._run.lost_children
+        must_resume = child in self._checker.begun and child not in self._checker.cleaned_up
+        return child in lost or (self._id in lost and not must_resume)
 
     def _check_call(self, call: Stored) -> None:
         self._checker.parents[call.child_id] = self._id

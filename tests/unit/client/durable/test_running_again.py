@@ -52,6 +52,12 @@ async def parent(undo: str = "") -> None:
 
 
 @task
+async def grandparent(undo: str = "") -> None:
+    run = current_execution()
+    await asyncio.gather(run.call("parent", parent.step(undo)), step("check"))
+
+
+@task
 async def article() -> str:
     draft = await step("write")
     approver = await current_execution().receive("approval", str)
@@ -66,7 +72,7 @@ async def started(work, *args, breaks=()):
     broken.update(breaks)
     async with VirtualCluster(temporary_store=False) as cluster:
         client = cluster.client()
-        async with Worker(client, tasks=[order, parent, article]):
+        async with Worker(client, tasks=[order, parent, grandparent, article]):
             job = await work.submit(client, *args)
             await asyncio.sleep(10)
             yield cluster, client, job
@@ -197,3 +203,19 @@ async def test_a_cancelled_step_resumes_when_its_workflow_is_retried():
         await flow.retry()
         await finish(cluster)
         assert done == ["charge", "ship"]
+
+
+@pytest.mark.parametrize(
+    ("undo", "steps"),
+    [("", ["charge"]), ("refund", ["charge", "refund", "charge"])],
+    ids=["resumed", "replaced after a clean-up"],
+)
+async def test_retry_of_a_dead_parent_takes_up_its_cancelled_descendants(undo, steps):
+    async with started(grandparent, undo, breaks=["check"]) as (cluster, client, job):
+        assert (await client.cancel(job.job_id, children=True)).children == 1
+        await asyncio.sleep(10)
+        broken.clear()
+        await client.retry_execution(job.id)
+        await finish(cluster)
+        assert [name for name in done if name != "check"] == [*steps, "ship", "thank"]
+        assert await job.state() == "succeeded"
