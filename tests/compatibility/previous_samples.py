@@ -11,8 +11,7 @@ import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from compatibility import recorded_releases
-from compatibility.digests.processes import TESTS, copy_from_git
+from compatibility.digests.processes import PREVIOUS, TESTS, copy_from_git
 
 MANUAL = ("README.md", "docs", "examples")
 TESTS_OF_SAMPLES = (
@@ -37,10 +36,9 @@ STEPS: list[tuple[str, str, str]] = []
 
 
 def main():
-    release = recorded_releases.releases()[-1].name
     with TemporaryDirectory(prefix="timeball-samples-") as directory:
         root = Path(directory)
-        copy_from_git(release, root, *MANUAL)
+        copy_from_git(PREVIOUS, root, *MANUAL)
         # A copy, because the tests find the manual from their own resolved paths.
         shutil.copytree(TESTS, root / "tests", ignore=shutil.ignore_patterns("__pycache__"))
         for path in TESTS.parent.iterdir():
@@ -48,7 +46,7 @@ def main():
                 (root / path.name).symlink_to(path)
         for name, old, new in STEPS:
             text = (root / name).read_text("utf-8")
-            assert old in text, f"{name} of {release} does not have {old!r}"
+            assert old in text, f"{name} of {PREVIOUS} does not have {old!r}"
             (root / name).write_text(text.replace(old, new), "utf-8")
         files = [f"tests/{name}" for name in TESTS_OF_SAMPLES]
         command = [sys.executable, "-m", "pytest", *files, *sys.argv[1:]]

@@ -18,6 +18,7 @@ from typing import Any
 
 import msgspec
 
+from timeball.client.runtime.release import VERSION
 from timeball.cluster.state.archived.dead_letters import letters_moved
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import EventKind
@@ -1402,7 +1403,8 @@ def load(path: Path) -> list[tuple[int, bytes]]:
 
 
 def main() -> None:
-    assert SUPPORTED_LEVEL > SERVED_LEVEL, "the journal of a released level stays as it is"
+    is_unreleased = SUPPORTED_LEVEL > SERVED_LEVEL and "dev" in VERSION
+    assert is_unreleased, "the journal of a released level stays as it is"
     journal = HERE / f"level-{SUPPORTED_LEVEL}.journal"
     recorder = Recorder(seed=SUPPORTED_LEVEL)
     recorder.record(ENTRIES)
