@@ -32,6 +32,8 @@ CLICK_TWICE = """async (button) => {
   document.elementFromPoint(x + width / 2, y + height / 2).closest("button")?.click();
 }"""
 """The page times the clicks itself, so that a busy machine cannot stretch the pause."""
+AFTER_TYPING = "new Promise((done) => requestAnimationFrame(() => setTimeout(done, 500)))"
+"""Fires after a form's own timer, whose lookup may move its button away from under a click."""
 IN_CI = ("queues/controls: Edit", "executions/controls: End sleep")
 
 
@@ -91,6 +93,8 @@ class Play:
         dialog = tab.page.get_by_role("dialog")
         for label, value in self.action.fill.items():
             await dialog.get_by_label(label, exact=True).fill(self.text(value))
+        if self.action.fill:
+            await tab.page.evaluate(AFTER_TYPING)
         await tab.idle()
         parent = dialog if self.opening else tab.page
         return parent.get_by_role("button", name=self.last, exact=True)
