@@ -80,5 +80,6 @@ def test_some_tasks_whose_data_changes_daily_give_no_answer_to_another_item(tmp_
     approvals(range(8), tmp_path)
 
 
-def test_300_tasks_whose_data_changes_daily_give_no_answer_to_another_item(tmp_path):
-    approvals(range(300), tmp_path)
+@pytest.mark.parametrize("first", range(0, 300, 50))
+def test_300_tasks_whose_data_changes_daily_give_no_answer_to_another_item(tmp_path, first):
+    approvals(range(first, first + 50), tmp_path)
