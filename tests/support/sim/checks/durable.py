@@ -276,8 +276,17 @@ class _History:
         if table.cancelled:
             self._check_cleanup(suspension, table)
         elif suspension is not None and suspension.acknowledged:
-            self._check_resumption(suspension, table, when)
+            if not self._was_retried(suspension, when):
+                self._check_resumption(suspension, table, when)
         self.read(table, when)
+
+    def _was_retried(self, suspension: Suspending, when: Interval) -> bool:
+        """A replay delivers a cancelled child at once, like a dead letter. Its waits go on."""
+        is_cancelled = self._run.lost_children & {self._id, self._checker.parents.get(self._id)}
+        return bool(is_cancelled) and any(
+            suspension.deadline.sent_ms <= replay.seen_ms and replay.sent_ms <= when.seen_ms
+            for replay in self._run.replays
+        )
 
     def read(self, table: messages.Durable | messages.CheckpointList, when: Interval) -> None:
         self.unconfirmed_calls.clear()
