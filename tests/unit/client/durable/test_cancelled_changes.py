@@ -6,11 +6,11 @@ from datetime import timedelta
 
 import pytest
 
-from timeball.client import NewJob, Worker, current_execution, task
+from timeball.client import NewJob, NewStep, Worker, current_execution, task
 from timeball.client.testing import VirtualCluster
 
 HOUR = timedelta(hours=1)
-CHANGE_PATHS = ("/v1/jobs", "/v1/messages")
+CHANGE_PATHS = ("/v1/jobs", "/v1/messages", "/v1/workflows")
 CHANGES = {
     "a job with a key": lambda client: client.create(queue="mail", idempotency_key="a"),
     "a job": lambda client: client.create(queue="mail"),
@@ -20,6 +20,10 @@ CHANGES = {
     "jobs, one without a key": lambda client: client.create_many(
         [NewJob(queue="mail", idempotency_key="a"), NewJob(queue="mail")]
     ),
+    "a workflow with a key": lambda client: client.create_workflow(
+        {"send": NewStep(queue="mail")}, idempotency_key="a"
+    ),
+    "a workflow": lambda client: client.create_workflow({"send": NewStep(queue="mail")}),
     # Here the idempotency key names the recipient, and says nothing of the message.
     "a message with an id": lambda client: client.send_message(
         None, "paid", idempotency_key="inbox", queue="mail", message_id="a"
@@ -65,6 +69,8 @@ def slow_responses(monkeypatch):
         ("a job", "dead", 1),
         ("jobs with keys", "succeeded", 2),
         ("jobs, one without a key", "dead", 2),
+        ("a workflow with a key", "succeeded", 1),
+        ("a workflow", "dead", 1),
         ("a message with an id", "succeeded", 1),
         ("a message", "dead", 1),
     ],
