@@ -3,4 +3,4 @@
 The package's metadata is slow to find, and after a deploy it describes other code than this.
 """
 
-VERSION = "0.25.0"
+VERSION = "0.26.0.dev0"

@@ -22,6 +22,7 @@ COMMITS = {
     "0.22.0": "a60e8d2a",
     "0.23.0": "a7826fc2",
     "0.24.0": "0b9b7bf1",
+    "0.25.0": "a095c63f",
 }
 PREVIOUS = list(COMMITS)[-1]
 """The one release that this checkout runs beside."""
