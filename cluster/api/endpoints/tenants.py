@@ -12,7 +12,6 @@ from timeball.cluster.api.calls.spec import LIMIT_REACHED, Endpoints, Reply
 from timeball.cluster.api.errors.problems import cluster_full
 from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.state.model.records import ExecutionState
-from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.bounds import MAX_PAUSED_TENANTS
 from timeball.cluster.state.schema.operations import SetTenantPaused
 from timeball.cluster.state.schema.results import ChangeStatus
@@ -105,7 +104,6 @@ async def _set_paused(call: ApiCall, *, paused: bool) -> TenantChanged:
     tenant = tenant_text(call.request.parameters["tenant"])
     if not 0 < len(tenant) <= MAX_TENANT:
         raise InvalidRequest.at("tenant", f"expected 1 to {MAX_TENANT} characters")
-    call.services.require_level(feature_levels.TENANTS, "pausing a tenant")
     status = await Write(call, ChangeStatus).propose(SetTenantPaused(tenant, paused))
     if status is ChangeStatus.FULL:
         raise cluster_full(f"{MAX_PAUSED_TENANTS:,} tenants are paused: resume some of them")

@@ -61,7 +61,7 @@ from timeball.cluster.state.model.records import (
     options_of,
 )
 from timeball.cluster.state.model.timetables import was_skipped
-from timeball.cluster.state.schema import feature_levels, operations
+from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.results import (
     Backfilled,
@@ -255,8 +255,6 @@ async def _look_up(call: ApiCall, job: Job, nominals: list[int]) -> tuple[set[in
     found |= _in_memory(call, job, nominals)
     ran, possible = past_runs(job, [one for one in nominals if one not in found])
     skipped = {nominal_ms for nominal_ms, one in found.items() if was_skipped(one)}
-    if skipped:
-        call.services.require_level(feature_levels.BACKFILLED_SKIPS, "a backfill of skipped runs")
     warning = ""
     if possible:
         warning = (

@@ -181,13 +181,9 @@ def deliveries(
     now_ms: Callable[[], int],
     caller: Caller | None = None,
     loads_values: bool = False,
-    passes_on: bool = True,
     limits_keys: bool = True,
 ) -> list[messages.Delivery]:
-    """Render granted leases for their worker. Consecutive ones usually share time and policy.
-
-    Without `passes_on` they hide the priority and the key, so that no worker sends `derived`.
-    """
+    """Render granted leases for their worker. Consecutive ones usually share time and policy."""
     rendered: list[messages.Delivery] = []
     contexts = StepContexts(form, loads_values) if steps_by_job else None
     groups: dict[object, int] = {}
@@ -234,8 +230,8 @@ def deliveries(
             None,
             0,
             execution.job.tenant,
-            definition_of(execution).priority if passes_on else DEFAULT_PRIORITY,
-            execution.job.partition_key if passes_on else "",
+            definition_of(execution).priority,
+            execution.job.partition_key,
         )
         if step is not None:
             delivery = with_schedule(delivery, execution, step)

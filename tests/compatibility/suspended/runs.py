@@ -25,7 +25,7 @@ from timeball.client.messages import CheckpointWrite, Suspension
 from timeball.client.testing import RecordingCluster
 
 HERE = Path(__file__).parent
-RELEASES = "0.16.0", "0.19.4", "0.20.0", "0.21.0", "0.22.0", "0.23.0", "0.24.0"
+RELEASES = "0.16.0", "0.19.4", "0.20.0", "0.21.0", "0.22.0", "0.23.0", "0.24.0", "0.25.0"
 WORLD = SimpleNamespace(day=4, url="", effects=[])
 """What the samples read and change. Live data changes when `day` does."""
 

@@ -388,17 +388,3 @@ async def test_parked_runs_are_in_snapshots_and_follow_a_move(shop):
         }
     assert list(loaded.dump()) == list(shop.state.dump())
     assert loaded.memory.used == shop.state.memory.used
-
-
-async def test_below_its_level_a_run_snoozes_with_a_warning_and_is_parked_later(shop, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr("timeball.cluster.state.schema.feature_levels.PARKING", 99)
-        (job,) = await shop.park()
-        await shop.cluster.advance(minutes=10)
-        view = await shop.view(job)
-        assert (view.shown_state, view.attempts_used, shop.hooks) == ("suspended", 0, [])
-        assert [one for one in view.warnings if "parked" in one and "'charge'" in one]
-        with pytest.raises(Conflict, match="feature level"):
-            await shop.client.go_on(job.id)
-    await shop.cluster.advance(minutes=2)
-    assert (await job.state(), shop.count("charge")) == ("parked", 1)
