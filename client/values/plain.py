@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum
+from enum import Flag
 from pathlib import Path, PurePath, PurePosixPath
 from typing import Any, get_origin
 from uuid import UUID
@@ -271,7 +271,7 @@ def find_hints(
     _compare(sent, decoded, (name,), hints, choices)
     for mark, *path in hints if kind is not None else ():
         if mark == _AS_BASE and (part := unannotated_part(sent, kind, path[1:])) is not None:
-            lost = "the keys of this dict" if type(part) is dict else f"this {type(part).__name__}"
+            lost = f"this {type(part).__name__}"
             remedy = "annotate its type, or the built-in type if that is all the reader needs"
             raise Altered(f"{lost} would arrive as a built-in type; {remedy}", tuple(path))
     return hints and [hint for hint in hints if hint[0] != _AS_BASE]
@@ -406,9 +406,7 @@ def _compare(
                 return
             remedy = "use string keys, or annotate the key type, as in dict[int, str]"
             raise Altered(f"the keys would not arrive as they are; {remedy}", path)
-        for position, (given, key) in enumerate(zip(sent, decoded, strict=True)):
-            if type(given) is not type(key) and isinstance(given, Enum):
-                hints.append([_AS_BASE, *path])
+        for position, key in enumerate(decoded):
             place = (*path, key if type(key) is str else position)
             _compare(sent[key], decoded[key], place, hints, choices)
     elif isinstance(sent, list | tuple | set | frozenset) and isinstance(decoded, list | tuple):
@@ -462,8 +460,8 @@ def _compare_models(
 
 
 def _is_read_otherwise(kind: type) -> bool:
-    """An enum's member is read with `is`, a named tuple by name, and a `Counter` by any key."""
-    return issubclass(kind, Enum) or hasattr(kind, "_fields") or hasattr(kind, "__missing__")
+    """A flag is read with `in`, a named tuple by name, and a `Counter` by any key."""
+    return issubclass(kind, Flag) or hasattr(kind, "_fields") or hasattr(kind, "__missing__")
 
 
 def _hints_for(sent: Any, kind: type) -> Sequence[str]:

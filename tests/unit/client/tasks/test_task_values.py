@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import date
 from decimal import Decimal
-from enum import IntEnum, IntFlag, StrEnum
+from enum import Enum, IntEnum, IntFlag, StrEnum
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple, TypeAliasType, TypedDict
 from uuid import UUID
@@ -166,6 +166,9 @@ async def output_of(give, annotation, listed=False):
         (list[int], [Rank.first]),
         (dict[Colour, Any], {Colour.red: 1}),
         (dict[str, int], {Colour.red: 1}),
+        (dict, {"colour": Colour.red, "ranks": [Rank.first]}),
+        (Any, Colour.red),
+        (Any, {Colour.red: {Rank.first}}),
         (dict, Counter("ab")),
         (dict[str, list[int]], defaultdict(list, a=[1])),
         (tuple, Link("a")),
@@ -187,15 +190,12 @@ async def test_a_value_arrives_equal_as_an_argument_a_result_and_an_output(annot
 @pytest.mark.parametrize(
     ("annotation", "value", "says"),
     [
-        (Any, Colour.red, ": this Colour"),
-        (Any, Rank.first, ": this Rank"),
         (Any, Access.read | Access.write, ": this Access"),
         (Any, Link("a"), ": this Link"),
         (Any, Counter("ab"), ": this Counter"),
         (Any, defaultdict(list), ": this defaultdict"),
-        (Any, {Colour.red: 1}, ": the keys of this dict"),
-        (Any, {Colour.red}, r"\[0\]: this Colour"),
-        (list, [1, Rank.first], r"\[1\]: this Rank"),
+        (Any, {Link("a")}, r"\[0\]: this Link"),
+        (list, [1, Access.read], r"\[1\]: this Access"),
         (dict[int, Any] | None, {7: [Link("a")]}, r"\[0\]\[0\]: this Link"),
     ],
     ids=lambda parameter: str(parameter)[:30],
@@ -208,6 +208,12 @@ async def test_a_value_that_is_read_otherwise_than_its_base_needs_an_annotation(
         taking(annotation).envelope(value)
     with pytest.raises(TypeError, match=f"result{says}"):
         await result_of(giving(value, annotation))
+
+
+def test_a_member_that_does_not_equal_its_value_needs_an_annotation():
+    state = Enum("State", {"PAID": "paid"})
+    with pytest.raises(InvalidRequest, match=r"status: this State would arrive as str"):
+        taking(dict).envelope({"status": state.PAID})
 
 
 @pytest.mark.parametrize("annotation", [Quote, Quote | None, Quote | Cat])
