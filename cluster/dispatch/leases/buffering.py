@@ -64,6 +64,11 @@ def is_recalled(state: StateMachine, execution: Execution, now_ms: int) -> bool:
     # `NEVER_MS` is lower than any real time.
     if NEVER_MS < _start_before_ms(execution) <= now_ms:
         return True
+    return is_held_back(state, execution, now_ms)
+
+
+def is_held_back(state: StateMachine, execution: Execution, now_ms: int) -> bool:
+    """Return whether the queue, the tenant or a named limit of a lease is paused or on hold."""
     share = state.limits.shares.get(execution.token)
     if share is not None:
         for limit, key in share.places:

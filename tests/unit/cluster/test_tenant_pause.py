@@ -2,10 +2,13 @@
 
 import asyncio
 import io
+from datetime import timedelta
+
+import pytest
 
 from support.auth_nodes import AuthNodes
 from support.raft_harness import virtual
-from timeball.client import NewJob, Worker
+from timeball.client import App, NewJob, Worker, current_execution
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.backup.restore import fence_old_cluster, load_backup
 
@@ -58,3 +61,37 @@ async def test_worker_gives_back_the_jobs_that_it_has_prefetched():
             await client.pause_tenant("acme")
             await cluster.run_until_idle()
         assert (started, (await client.tenants())[0].waiting) == (["acme"], 3)
+
+
+@pytest.mark.parametrize("paused", ["tenant", "queue", "limit"])
+async def test_loop_of_short_sleeps_stops_in_a_pause_and_other_loops_go_on(paused):
+    app = App("crm", tenant="org")
+    seats = app.limit("seats", max_concurrency=9)
+    rounds = {"acme": [], "other": []}
+
+    async def poll(org: str) -> None:
+        run = current_execution()
+        for number in range(40):
+            await run.checkpoint("poll", rounds[org].append, number)
+            await run.sleep("rest", timedelta(seconds=0.5))
+
+    own = app.task(name="own", queue="own", limits=[seats] if paused == "limit" else [])(poll)
+    other = app.task(name="other", queue="own" if paused != "queue" else "default")(poll)
+    async with VirtualCluster(patience_s=60) as cluster, app.running():
+        client = cluster.client()
+        pause, resume, name = {
+            "tenant": (client.pause_tenant, client.resume_tenant, "acme"),
+            "queue": (client.pause_queue, client.resume_queue, "own"),
+            "limit": (client.pause_limit, client.resume_limit, "seats"),
+        }[paused]
+        job = await own.aenqueue("acme")
+        await other.aenqueue("other")
+        await cluster.advance(seconds=2)
+        await pause(name)
+        before = len(rounds["acme"])
+        await cluster.advance(seconds=30)
+        assert len(rounds["acme"]) <= before + 1
+        assert rounds["other"] == [*range(40)]
+        await resume(name)
+        await job.result()
+    assert rounds["acme"] == [*range(40)]
