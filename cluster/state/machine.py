@@ -435,6 +435,8 @@ class StateMachine(StateReader):
             children.resume_stopped(store)  # those still stopping when their parents were replayed
         if store.owed_bytes:
             reactions.create_owed(store)  # with the job ids that this entry has left
+        if store.workflows.ended_runs:
+            scheduled.restore_unused_steps(store)  # those made dead for a replay that never started
         trim(store)  # retention comes last, and removes more the more the entry has touched
         # By position, because a dataclass's constructor is interpreted, and keywords cost there.
         return ApplyResult(

@@ -111,7 +111,7 @@ NOT_IN_SNAPSHOTS = fields(
     " _timetables no_longer_finished"
     " roster_changes declaration_changes"
     " deleted_runs scope _next_job _next_token _next_occurrence",
-    Workflows="views stopping _oldest",
+    Workflows="views stopping ended_runs _oldest",
     QueueCounts="leased_by_key leased_to_workflows idle key_size",
     RecurringJobs="_bounds defined changes",
     TaskDeclarations="changes",

@@ -287,6 +287,8 @@ def _leave_line(store: Store, recurrence: Recurrence, execution: Execution) -> N
         add_success(recurrence, execution.nominal_ms)
     table = execution.table
     job = execution.job
+    if job.options.workflow is not None and execution.state is not _SUCCEEDED:
+        store.workflows.ended_runs.append(execution)
     if table is not None and table.checkpoints and store.level >= feature_levels.KEPT_ARGUMENTS:
         # Its checkpoints fit only the arguments that made them, and the job may be edited later.
         ran = run_definitions.present_definition(job, store.level)

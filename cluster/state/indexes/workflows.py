@@ -94,6 +94,8 @@ class Workflows:
         """Those of the snapshots in progress."""
         self.stopping: list[tuple[Execution, Scope]] = []
         """Within one entry: occurrences that were asked to stop while their workflows run."""
+        self.ended_runs: list[Execution] = []
+        """Within one entry: occurrences that have ended without a success, and have steps."""
 
     def get(self, workflow_id: int) -> Workflow | None:
         """Return a workflow; None if it never existed or retention has removed it."""

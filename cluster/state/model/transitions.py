@@ -53,6 +53,7 @@ _RETRY: Final = "attempts left"
 _EXHAUSTED: Final = "no attempts left, or not retryable"
 _CANCEL_ASKED: Final = "cancel was requested"
 _RESUMES: Final = "it ran out of time, and is about to resume with its parent or workflow"
+_NOT_RESUMED: Final = "the run that was to resume it has ended first"
 _EXPIRED: Final = "it would expire before the next attempt"
 
 _ENDS_OF_LEASE: Final[list[tuple[TransitionEvent, ExecutionState, str]]] = [
@@ -107,6 +108,8 @@ TRANSITIONS: tuple[Transition, ...] = (
     # An overdue child or step first becomes a dead letter, so the ordinary replay can resume it.
     Transition(_CANCELLED, TransitionEvent.REPLAY, _DEAD, _RESUMES),
     Transition(_SKIPPED, TransitionEvent.REPLAY, _DEAD, _RESUMES),
+    Transition(_DEAD, TransitionEvent.REPLAY, _CANCELLED, f"it was cancelled; {_NOT_RESUMED}"),
+    Transition(_DEAD, TransitionEvent.REPLAY, _SKIPPED, f"it was skipped; {_NOT_RESUMED}"),
 )
 
 STOPPED: Final = (_CANCELLED, _SKIPPED)

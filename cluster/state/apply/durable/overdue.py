@@ -76,6 +76,27 @@ def make_dead(store: Store, execution: Execution) -> None:
     store.charge(execution)
 
 
+def make_stopped(store: Store, execution: Execution, ended_as: ExecutionState) -> None:
+    """Undo `make_dead` for an execution that has not resumed after all. It still can later."""
+    store.will_change(execution)
+    counts = store.queues[execution.job.queue]
+    counts.dead -= 1
+    store.counters.replayed += 1  # it balances `died`, which never falls
+    store.refund(execution)
+    del store.dead[execution]
+    store.dead_bytes -= kept_bytes(execution)
+    move(execution, TransitionEvent.REPLAY, ended_as)
+    if ended_as is ExecutionState.CANCELLED:
+        execution.job.state = JobState.CANCELLED
+        counts.cancelled += 1
+    else:
+        counts.skipped += 1
+    execution.finished_ms = store.log_time_ms  # finished executions are in this order
+    store.finished.append(execution)
+    store.finished_bytes += kept_bytes(execution)
+    store.charge(execution)
+
+
 def undo_cancellation(execution: Execution, now_ms: int) -> None:
     """Change the record of a stopped execution into that of one that has just died."""
     move(execution, TransitionEvent.REPLAY, ExecutionState.DEAD)

@@ -11,11 +11,13 @@ definition.
 
 import msgspec
 
-from timeball.cluster.state.apply import leases
+from timeball.cluster.state.apply import leases, retention
 from timeball.cluster.state.apply.dead_letters import replay_dead
+from timeball.cluster.state.apply.durable import overdue
 from timeball.cluster.state.apply.executions import lease_execution
-from timeball.cluster.state.apply.workflows import lifecycle
+from timeball.cluster.state.apply.workflows import lifecycle, steps
 from timeball.cluster.state.apply.workflows.graphs import refusal_of_graph, take_graph
+from timeball.cluster.state.model import workflows as step_states
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.previous_success import previous_success_of
@@ -24,11 +26,12 @@ from timeball.cluster.state.model.timetables import waits
 from timeball.cluster.state.model.workflows import (
     CANCEL_REQUESTED,
     ID_PREFIX,
+    Subgraph,
     Workflow,
     WorkflowState,
     workflow_id_of,
 )
-from timeball.cluster.state.schema import bounds, operations
+from timeball.cluster.state.schema import bounds, feature_levels, operations
 from timeball.cluster.state.schema.definitions import ALLOW
 from timeball.cluster.state.schema.results import NO_ROOM, ChangeStatus, ItemResult
 from timeball.cluster.state.schema.workflows import OVERLAP, GraphPart, WorkflowResult, decode_steps
@@ -41,6 +44,10 @@ REFUSED = "WorkflowRefused"
 
 _NO_WORKFLOW = "workflow"
 """The worker of an attempt whose workflow could not be created."""
+_STOPPED_AS = {
+    step_states.CANCELLED: ExecutionState.CANCELLED,
+    step_states.SKIPPED: ExecutionState.SKIPPED,
+}
 
 
 def start_runs(store: Store, operation: operations.StartWorkflowRuns) -> list[bool]:
@@ -166,6 +173,33 @@ def cancel_runs(store: Store) -> None:
         if workflow is not None:
             lifecycle.cancel(store, workflow, CANCEL_REQUESTED, scope)
     stopping.clear()
+
+
+def restore_unused_steps(store: Store) -> None:
+    """Give their own end back to the overdue steps of the runs that this entry has ended.
+
+    A run's replay makes such a step a dead letter ahead of the retry of its workflow. If the run
+    ends before that retry, the workflow and the archives still have it as cancelled or skipped.
+    """
+    ended_runs = store.workflows.ended_runs
+    if store.level >= feature_levels.UNUSED_STEPS:
+        for run in ended_runs:
+            workflow = store.workflows.get(workflow_id_of(run))
+            if workflow is not None:
+                for subgraph in workflow.subgraphs.values():
+                    _restore_steps(store, subgraph)
+    ended_runs.clear()
+
+
+def _restore_steps(store: Store, subgraph: Subgraph) -> None:
+    for place, job_id in enumerate(subgraph.jobs):
+        ended_as = _STOPPED_AS.get(subgraph.states[place])
+        if ended_as is None:
+            continue
+        letter = steps.dead_letter(store, job_id)
+        if letter is not None and not retention.will_resume(store, letter):
+            retention.settle_finished(store)  # this entry may also have made it dead
+            overdue.make_stopped(store, letter, ended_as)
 
 
 def retry_workflow(store: Store, operation: operations.RetryWorkflow) -> WorkflowResult:

@@ -106,7 +106,7 @@ def _replayed(store: Store, subgraph: Subgraph, place: int) -> Execution | None:
     ):
         # Only a dead letter can be replayed, and a new job would repeat its checkpoints' work.
         overdue.make_dead(store, ended)
-    execution = _dead_letter(store, subgraph.jobs[place])
+    execution = dead_letter(store, subgraph.jobs[place])
     if execution is not None:
         overdue.renew_expiry(store, execution)
     if execution is not None and replay_dead(store, execution) is ItemResult.ACCEPTED:
@@ -115,7 +115,8 @@ def _replayed(store: Store, subgraph: Subgraph, place: int) -> Execution | None:
     return None
 
 
-def _dead_letter(store: Store, job_id: int) -> Execution | None:
+def dead_letter(store: Store, job_id: int) -> Execution | None:
+    """Return the execution of a step's job, ready to be changed, if it is dead."""
     job = store.jobs.get(job_id)
     execution = None if job is None else job.executions
     if not isinstance(execution, Execution) or execution.state is not ExecutionState.DEAD:
@@ -132,7 +133,7 @@ def _unlink(store: Store, subgraph: Subgraph, place: int, reason: str) -> None:
     """
     job_id = subgraph.jobs[place]
     if job_id:
-        execution = _dead_letter(store, job_id)
+        execution = dead_letter(store, job_id)
         if execution is not None and reason == RETENTION:
             execution.job.state = JobState.CANCELLED
         elif execution is not None:

@@ -242,3 +242,37 @@ async def test_continued_parent_resumes_what_a_deadline_has_stopped(history_node
     assert (resumed.id, resumed.stored["paid"].value) == (child.id, "ships")
     await resumed.complete("shipped")
     assert (await Run.claim(client)).stored["child"].value == "shipped"
+
+
+@pytest.mark.parametrize("is_archived", [False, True])
+@virtual
+async def test_overdue_step_is_no_dead_letter_once_its_replayed_run_is_cancelled(
+    history_nodes, is_archived
+):
+    nodes = history_nodes(keep=8)
+    client = await nodes.ready()
+    steps = {"a": NewStep(queue="ships", deadline_ms=2_000)}
+    yearly = Cron("0 3 1 1 *", overlap="buffer_one")
+    job = await client.put_job("m", queue="runs", schedule=yearly, steps=steps)
+    await nodes.admin("POST", f"/v1/jobs/{job.job_id}/trigger")
+    step = await pay(client, "ships")
+    await step.wait_for("never", "receive")
+    await asyncio.sleep(3)
+    (workflow,) = [one async for one in client.workflows()]
+    (run,) = await nodes.listed(client.dead(queue="runs"))
+    await nodes.run(9 if is_archived else 1, queue="other")
+    assert nodes.in_memory(step.id) is not is_archived
+
+    # The replayed run waits behind a later one, and never starts.
+    await nodes.admin("POST", f"/v1/jobs/{job.job_id}/trigger")
+    later = await Run.claim(client, "ships")
+    await client.replay([run])
+    await client.cancel_execution(run)
+    assert (await client.execution(step.id)).state == "cancelled"
+    assert await nodes.listed(client.dead(queue="ships")) == []
+    StateMachine().load(nodes.nodes["a"].group.state.dump())  # which checks the invariants
+
+    await later.complete()
+    await client.retry_workflow(workflow.workflow_id)
+    resumed = await Run.claim(client, "ships")
+    assert (resumed.id, resumed.stored["paid"].value) == (step.id, "ships")

@@ -44,6 +44,8 @@ def test_only_a_replay_leaves_a_terminal_state():
     leaving = {row[:3] for row in TRANSITIONS if row.source in TERMINAL}
     assert leaving == {
         (ExecutionState.DEAD, TransitionEvent.REPLAY, ExecutionState.SCHEDULED),
+        (ExecutionState.DEAD, TransitionEvent.REPLAY, ExecutionState.CANCELLED),
+        (ExecutionState.DEAD, TransitionEvent.REPLAY, ExecutionState.SKIPPED),
         (ExecutionState.CANCELLED, TransitionEvent.REPLAY, ExecutionState.DEAD),
         (ExecutionState.SKIPPED, TransitionEvent.REPLAY, ExecutionState.DEAD),
     }
