@@ -116,6 +116,8 @@ def matching_days(fields: CronFields) -> CronDays:
         raise expression_error(
             "day of month: never matches: none of the selected months has such a day"
             + (" on a selected day of the week" if fields.both_days else "")
+            + ". To start a job only by hand, enqueue it without a schedule, or pause any schedule"
+            " and use `timeball schedule trigger`"
         )
     return days
 
