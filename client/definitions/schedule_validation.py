@@ -59,9 +59,8 @@ def validate_schedule(schedule: Schedule) -> list[str]:
         if expression := getattr(part, "expression", None):
             _check_expression(expression, f"{field}.expression")
         zone = getattr(part, "time_zone", None)
-        # Without a complete list of zones here, the check is left to the node.
-        if zone and (names := _zone_names()):
-            canonical_zone(zone, f"{field}.time_zone", names)
+        if zone:
+            canonical_zone(zone, f"{field}.time_zone", _zone_names())
     return list(dict.fromkeys(hints + warnings_for(request)))
 
 
@@ -74,10 +73,8 @@ def _check_expression(expression: str, field: str) -> None:
 
 @functools.cache
 def _zone_names() -> frozenset[str]:
-    """Return this machine's zones; none if it lacks the older names, which nodes accept."""
     # Nodes refuse these two, which name no place.
-    names = frozenset(zoneinfo.available_timezones()) - {"localtime", "Factory"}
-    return names if "Asia/Calcutta" in names else frozenset()
+    return frozenset(zoneinfo.available_timezones()) - {"localtime", "Factory"}
 
 
 def check_combination(every: Interval, field: str) -> None:

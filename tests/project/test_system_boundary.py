@@ -93,7 +93,8 @@ def test_each_system_installs_its_own_libraries(platform, wanted):
 
     server = installed(project["optional-dependencies"]["server"])
     assert server & {"uvloop", "winloop", "psutil"} == wanted
-    assert ("tzdata" in installed(project["dependencies"])) == (platform == "win32")
+    # A worker needs all the zones of the nodes, and Debian 13 lacks those such as Asia/Calcutta.
+    assert "tzdata" in installed(project["dependencies"])
 
 
 def test_compiled_core_refuses_on_windows(monkeypatch):

@@ -1,6 +1,7 @@
 """An error about a time zone suggests the right one, or none."""
 
 import re
+import zoneinfo
 
 import pytest
 
@@ -32,3 +33,11 @@ def test_schedule_suggests_only_the_zone_that_was_meant(name, meant):
     with pytest.raises(InvalidRequest) as error:
         canonical_zone(name, "time_zone", zone_names())
     assert suggested(error) == meant
+
+
+def test_client_knows_every_zone_of_the_nodes_on_a_system_that_has_none():
+    zoneinfo.reset_tzpath([])
+    try:
+        assert {zoneinfo.ZoneInfo.no_cache(name).key for name in zone_names()} == zone_names()
+    finally:
+        zoneinfo.reset_tzpath()

@@ -63,7 +63,7 @@ def test_every_listed_time_zone_loads_and_gives_a_next_fire_time():
 
 def test_an_application_may_pin_tzdata_but_deployed_nodes_get_the_tested_version():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    (needed,) = [x for x in project["optional-dependencies"]["server"] if x.startswith("tzdata")]
+    (needed,) = [x for x in project["dependencies"] if x.startswith("tzdata")]
     assert all(map(Requirement(needed).specifier.contains, ["2024.1", data_version(), "2030.1"]))
     assert f"tzdata=={data_version()}" in (ROOT / "constraints.txt").read_text().split()
     assert "PIP_CONSTRAINT=/src/constraints.txt" in (ROOT / "configs/Dockerfile").read_text()
