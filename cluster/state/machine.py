@@ -103,7 +103,7 @@ from timeball.cluster.state.schema.operations import (
 )
 from timeball.cluster.state.schema.results import ChangeStatus, Recorded
 from timeball.cluster.state.schema.settings import ClusterSettings
-from timeball.cluster.state.schema.workflows import WorkflowResult
+from timeball.cluster.state.schema.workflows import StepDefinition, WorkflowResult
 from timeball.cluster.state.snapshot import loader, writer
 from timeball.cluster.state.snapshot.sections import SectionTable
 from timeball.cluster.state.store import Store
@@ -515,9 +515,11 @@ class StateMachine(StateReader):
         """Return whether an unfinished job has the debounce key of these options."""
         return self._store.debounced.has_line(queue, options)
 
-    def keyed_workflow(self, scope: str, key: str, fingerprint: bytes) -> WorkflowResult | None:
+    def keyed_workflow(
+        self, scope: str, key: str, fingerprint: bytes, steps: Sequence[StepDefinition]
+    ) -> WorkflowResult | None:
         """Return the result of creating a workflow with this idempotency key, if it is held."""
-        return lifecycle.find_keyed(self._store, scope, key, fingerprint)
+        return lifecycle.find_keyed(self._store, scope, key, fingerprint, steps)
 
     def next_expiry_ms(self) -> int | None:
         """Return when the next finished record in memory outlives its queue's own retention."""

@@ -19,6 +19,7 @@ A test of `store.level` keeps a newer rule off until all nodes know it, so their
 
 # Compiled with mypyc.
 
+from hashlib import blake2b
 from typing import Final
 
 from msgspec.structs import astuple, replace
@@ -209,6 +210,9 @@ def create(
     """
     fields: _Fields = astuple(new)
     queue, _, first_ms, delay_ms, _, _, partition_key, _, _, key, _, _, key_rule, tenant = fields
+    if key and tenant:
+        new = with_own_key(store, new)
+        fields = astuple(new)
     if key:
         known = holder_of_key(store, new)
         if known is not None:
@@ -344,6 +348,34 @@ def status_of_repeat(new: NewJob, fingerprint: int) -> CreateStatus:
     return CreateStatus.DUPLICATE
 
 
+def with_own_key(store: Store, new: NewJob) -> NewJob:
+    """Give a job the key of its tenant, if another tenant has made the equal request first.
+
+    A fingerprint lacks an inherited tenant, and the other's job would return the other's data.
+    """
+    if not (new.idempotency_key and new.tenant) or store.level < feature_levels.KEYS_OF_TENANTS:
+        return new
+    own = replace(new, idempotency_key=key_of_tenant(new.idempotency_key, new.tenant))
+    if holder_of_key(store, own) is not None:  # it may outlast the key of the first tenant
+        return own
+    known = holder_of_key(store, new)
+    if known is None or known.fingerprint != short_fingerprint(new.fingerprint):
+        return new
+    return own if _is_of_other_tenant(store, known, new.tenant) else new
+
+
+def key_of_tenant(key: str, tenant: str) -> str:
+    """Return the form of an idempotency key that is one tenant's own. It fits the same limit."""
+    suffix = "#" + blake2b(f"{tenant}\n{key}".encode(), digest_size=12).hexdigest()
+    return key[: bounds.MAX_KEY_CHARS - len(suffix)] + suffix
+
+
+def _is_of_other_tenant(store: Store, key: IdempotencyKey, tenant: str) -> bool:
+    holder = store.jobs.get(key.covering_job())
+    digest = key.tenant_digest() if holder is None else digest_of_tenant(holder.tenant)
+    return digest not in (0, digest_of_tenant(tenant))
+
+
 def is_of_other_owner(
     store: Store, key: IdempotencyKey, new: NewJob, options: Options | None
 ) -> bool:
@@ -354,11 +386,9 @@ def is_of_other_owner(
     """
     if store.level < feature_levels.KEYS_OF_APPS:
         return False
+    if new.tenant and _is_of_other_tenant(store, key, new.tenant):
+        return True
     holder = store.jobs.get(key.covering_job())
-    if new.tenant:
-        digest = key.tenant_digest() if holder is None else digest_of_tenant(holder.tenant)
-        if digest and digest != digest_of_tenant(new.tenant):
-            return True
     app = key.app() if holder is None else holder.options.app
     return options is not None and store.worker_profiles.are_apart(new.queue, app, options.app)
 

@@ -79,10 +79,10 @@ def _is_valid(store: Store, new: NewJob) -> bool:
 
 
 def _deliver(store: Store, operation: SendOrStart, message: Message) -> Created | Written:
-    new = operation.job
+    new = jobs.with_own_key(store, operation.job)
     key = successors.held_key(store, new.queue, new.idempotency_key, jobs.name_of_key(new))
     if key is None:
-        return _start(store, operation.job, message, None)
+        return _start(store, new, message, None)
     holder = child_of(store, key.covering_job())
     # The holder is None if it is a schedule, which has no single execution to receive.
     is_foreign = jobs.is_of_other_owner(store, key, new, new.options)
@@ -94,7 +94,7 @@ def _deliver(store: Store, operation: SendOrStart, message: Message) -> Created 
     if table is not None and table.has_message(message.id):
         return Created(CreateStatus.DUPLICATE, job.id, holder.nominal_ms)
     if holder.cancel_requested or (table is not None and table.is_closed):
-        return _start(store, operation.job, message, holder)
+        return _start(store, new, message, holder)
     send = SendMessage(job.id, holder.nominal_ms, message.name, message.id, message.value)
     written = checkpoints.send_message(store, send, by_key=message.by_key)
     if written.status is not WriteStatus.STORED:

@@ -50,7 +50,8 @@ def succeed_with_follow_ups(
     if of_result is ItemResult.NO_ROOM:
         return leases.succeed_one(store, success)
     step = store.workflows.steps_by_job.get(success.job)
-    refusal = _refusal_of_jobs(store, operation.jobs, success.job)
+    new_jobs = [jobs.with_own_key(store, new) for new in operation.jobs]
+    refusal = _refusal_of_jobs(store, new_jobs, success.job)
     if refusal is None and graph is not None and step is not None:
         refusal = _refusal_of_growth(step[0], graph)
     # A step that ends begins to count toward `max_pending`.
@@ -74,7 +75,7 @@ def succeed_with_follow_ups(
     # The added steps may have taken the room since the check, and the success must not fail now. It
     # precedes the jobs, because it frees a key that one of them may take.
     verdict = leases.succeed_one(store, success, has_room=True)
-    for new in operation.jobs:
+    for new in new_jobs:
         if new.idempotency_key and jobs.holder_of_key(store, new) is not None:
             store.counters.duplicates += 1
         else:

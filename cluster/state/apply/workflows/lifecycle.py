@@ -5,10 +5,12 @@ Each rule changes the workflow's own record and leaves the work on its steps to 
 
 # Compiled with mypyc.
 
+from collections.abc import Sequence
 from typing import Final
 
 from timeball.cluster.state.apply import budget, notification_counts, unused_keys
 from timeball.cluster.state.apply.budget import has_room_for_key
+from timeball.cluster.state.apply.jobs import key_of_tenant
 from timeball.cluster.state.apply.retention import (
     allowed_bytes,
     has_spare_schedules,
@@ -21,7 +23,12 @@ from timeball.cluster.state.apply.workflows.graphs import (
     take_draft,
     take_graph,
 )
-from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, short_fingerprint
+from timeball.cluster.state.indexes.idempotency_keys import (
+    IdempotencyKey,
+    OwnedKey,
+    digest_of_tenant,
+    short_fingerprint,
+)
 from timeball.cluster.state.indexes.memory import WARNING_PCT
 from timeball.cluster.state.indexes.workflows import EndedWorkflows, workflow_event
 from timeball.cluster.state.model.events import EventKind
@@ -45,7 +52,7 @@ from timeball.cluster.state.schema import bounds, feature_levels, workflows
 from timeball.cluster.state.schema.api_keys import Scope, in_scope
 from timeball.cluster.state.schema.operations import CancelWorkflow, CreateWorkflow, RetryWorkflow
 from timeball.cluster.state.schema.results import ChangeStatus
-from timeball.cluster.state.schema.workflows import WorkflowResult
+from timeball.cluster.state.schema.workflows import StepDefinition, WorkflowResult
 from timeball.cluster.state.store import Store
 
 _KEY_SPACE: Final = "workflow:"
@@ -64,9 +71,10 @@ def create_workflow(store: Store, operation: CreateWorkflow) -> WorkflowResult:
     """Create a workflow, or return the one that holds its idempotency key."""
     # The draft is taken first, so that a repeat deletes it too.
     graph = take_graph(store, operation.part)
-    key = operation.key
+    tenants = _tenants_of(store, operation.part.steps) if operation.key else ""
+    key = _own_key(store, operation.key_scope, operation.key, operation.fingerprint, tenants)
     fingerprint = short_fingerprint(operation.fingerprint)
-    earlier = find_keyed(store, operation.key_scope, key, operation.fingerprint)
+    earlier = _find_keyed(store, operation.key_scope, key, operation.fingerprint)
     if earlier is not None:
         return earlier
     if isinstance(graph, WorkflowResult):
@@ -83,18 +91,51 @@ def create_workflow(store: Store, operation: CreateWorkflow) -> WorkflowResult:
     if key:
         # A window of 0 would mean that the key is held until a job ends.
         window_ms = store.settings.idempotency_window_ms or 1
-        store.keys.add(
-            IdempotencyKey(name, store.log_time_ms, fingerprint, workflow.id, 0, window_ms)
-        )
+        record = IdempotencyKey(name, store.log_time_ms, fingerprint, workflow.id, 0, window_ms)
+        store.keys.add(OwnedKey(record, "", digest_of_tenant(tenants)) if tenants else record)
     return WorkflowResult(ChangeStatus.CREATED, workflow.id)
 
 
-def find_keyed(store: Store, scope: str, key: str, fingerprint: bytes) -> WorkflowResult | None:
-    """Return the result of a create whose idempotency key is held; None if it is free."""
+def find_keyed(
+    store: Store, scope: str, key: str, fingerprint: bytes, steps: Sequence[StepDefinition]
+) -> WorkflowResult | None:
+    """Return the result of a create whose idempotency key is held; None if it is free.
+
+    `steps` are those of the graph's last part.
+    """
+    key = _own_key(store, scope, key, fingerprint, _tenants_of(store, steps))
+    return _find_keyed(store, scope, key, fingerprint)
+
+
+def _tenants_of(store: Store, steps: Sequence[StepDefinition]) -> str:
+    if store.level < feature_levels.KEYS_OF_TENANTS:
+        return ""
+    return "\n".join(sorted({step.job.tenant for step in steps if step.job.tenant}))
+
+
+def _own_key(store: Store, scope: str, key: str, fingerprint: bytes, tenants: str) -> str:
+    """Like `jobs.with_own_key`, for a workflow."""
+    if not (key and tenants):
+        return key
+    own = key_of_tenant(key, tenants)
+    if _holder_of_key(store, scope, own, fingerprint) is not None:
+        return own
+    known = _holder_of_key(store, scope, key, fingerprint)
+    if known is None or known.fingerprint != short_fingerprint(fingerprint):
+        return key
+    return key if known.tenant_digest() in (0, digest_of_tenant(tenants)) else own
+
+
+def _holder_of_key(store: Store, scope: str, key: str, fingerprint: bytes) -> IdempotencyKey | None:
     known = store.keys.find((_KEY_SPACE + scope, key), store.log_time_ms) if key else None
     if known is None and scope and store.level >= feature_levels.KEYS_OF_EITHER_SCOPE:
         # The first request may have come before the caller's API key was limited to queues.
         known = store.keys.find_repeated((_KEY_SPACE, key), fingerprint, store.log_time_ms)
+    return known
+
+
+def _find_keyed(store: Store, scope: str, key: str, fingerprint: bytes) -> WorkflowResult | None:
+    known = _holder_of_key(store, scope, key, fingerprint)
     if known is None:
         return None
     if known.fingerprint != short_fingerprint(fingerprint):

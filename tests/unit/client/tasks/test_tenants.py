@@ -9,7 +9,16 @@ from uuid import UUID
 
 import pytest
 
-from timeball.client import App, Debounce, Ending, Every, Retry, Workflow, current_execution
+from timeball.client import (
+    App,
+    Debounce,
+    Ending,
+    Every,
+    Idempotency,
+    Retry,
+    Workflow,
+    current_execution,
+)
 from timeball.client.errors import InvalidRequest, KeyReused
 from timeball.client.messages import NewJob, NewStep, Success, tenant_text
 from timeball.client.testing import VirtualCluster
@@ -458,7 +467,42 @@ async def test_idempotency_key_ignores_what_is_inherited_but_not_a_stated_tenant
             await cluster.client().create(tenant=2, idempotency_key="k")
 
 
-async def test_keyed_call_never_gets_the_job_of_another_tenant():
+@pytest.mark.parametrize("way", ["enqueue", "until_end", "follow_up", "message", "workflow"])
+async def test_equal_keyed_calls_make_one_job_for_each_tenant(way):
+    app = App("crm", tenant="org_id")
+    orgs = [str(org) for org in range(12)]
+    key = "k" * 255
+    exported = []
+
+    @app.task(name="export", queue="exports")
+    async def export() -> str | None:
+        run = current_execution()
+        if way == "message":
+            assert [await run.receive("org") for _ in range(3)] == 3 * [run.tenant]
+        exported.append(run.tenant)
+        return run.tenant
+
+    @app.task(name="parent", retry=Retry(max_attempts=1))
+    async def parent(org_id: str) -> None:
+        rule = Idempotency(until="job_ends") if way == "until_end" else None
+        keyed = export.with_options(idempotency_key=key, idempotency=rule, delay=HOUR)
+        if way == "follow_up":
+            current_execution().follow_up(keyed.step())
+        elif way == "message":
+            await export.asend_or_start(key, "org", org_id)
+        elif way == "workflow":
+            await Workflow(export.step()).aenqueue(idempotency_key=key)
+        else:
+            await keyed.aenqueue()
+
+    async with VirtualCluster() as cluster, app.running():
+        for job in await parent.aenqueue_many([(org,) for org in 3 * orgs]):
+            await job.result()
+        await cluster.advance(2 * HOUR)
+        assert sorted(exported) == sorted(orgs)
+
+
+async def test_tenants_own_job_keeps_its_key_after_that_of_the_first_tenant_is_free():
     app = App("crm", tenant="org_id")
 
     @app.task(name="export", idempotency_key="daily")
@@ -467,14 +511,13 @@ async def test_keyed_call_never_gets_the_job_of_another_tenant():
 
     @app.task(name="parent")
     async def parent(org_id: int) -> str:
-        try:
-            return await (await export.aenqueue()).result()
-        except KeyReused:
-            return "refused"
+        return await (await export.aenqueue()).result()
 
-    async with VirtualCluster(), app.running():
-        assert await (await parent.aenqueue(1)).result() == "the leads of 1"
-        assert await (await parent.aenqueue(2)).result() == "refused"
+    async with VirtualCluster() as cluster, app.running():
+        for org, hours in [(1, 12), (2, 13), (2, 0), (1, 0)]:
+            assert await (await parent.aenqueue(org)).result() == f"the leads of {org}"
+            await cluster.advance(hours * HOUR)
+        assert [x[0] for x in await placing(cluster.client(), "export")] == ["1", "2", "1"]
 
 
 async def test_debounce_merges_only_within_a_tenant():
