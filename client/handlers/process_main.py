@@ -59,7 +59,7 @@ from timeball.client.handlers.outcomes import Failed, encode_result, failed, pre
 from timeball.client.handlers.process_client import ChildCalls, ClientCall, ClientReply
 from timeball.client.handlers.sqlalchemy_writes import observe_sqlalchemy
 from timeball.client.handlers.stop_handlers import STOP_SIGNALS, install_stop_handler
-from timeball.client.handlers.threads import observe_threads
+from timeball.client.handlers.threads import observe_threads, wait_for_outlasting_work
 from timeball.client.handlers.timeouts import AttemptTimedOut, stack_of
 from timeball.client.messages import Delivery, Suspension
 from timeball.client.runtime.logs import extra_of, flush_each_printed_line
@@ -262,6 +262,8 @@ class _Child:
                 free_later(context, error)
                 ended = unwrap_snooze(error)
             outcome = _outcome(ended, context)
+            if not context.must_stop:  # else the worker kills this process
+                wait_for_outlasting_work(context, ended)
             if context.is_void():
                 context.forfeit()  # the worker learns of it from the notes
             free_frames(context)

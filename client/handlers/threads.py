@@ -8,7 +8,8 @@ import asyncio
 import functools
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from contextlib import suppress
 from threading import Thread
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
@@ -66,9 +67,15 @@ class PoolWork:
 
 
 class _PoolFuture(Future[Any]):
-    """Records when the handler learns that its work has raised."""
+    """Records when the handler learns that its work has raised, or stops waiting for it."""
 
-    work: PoolWork
+    work: PoolWork | None
+    """None for the work of a checkpoint's function."""
+    is_abandoned = False
+
+    def cancel(self) -> bool:
+        self.is_abandoned = True
+        return super().cancel()
 
     def result(self, timeout: float | None = None) -> Any:
         self.exception(timeout)
@@ -78,7 +85,9 @@ class _PoolFuture(Future[Any]):
             del self  # the error's traceback has this frame, which would make a cycle
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        if (error := super().exception(timeout)) is not None and self.work.read_tick is None:
+        self.is_abandoned = True  # this counts only if the wait ends before the work does
+        error = super().exception(timeout)
+        if error is not None and self.work is not None and self.work.read_tick is None:
             self.work.read_tick = next(TICKS)
         return error
 
@@ -89,7 +98,8 @@ class _PoolFuture(Future[Any]):
         return super()._get_snapshot()  # type: ignore[misc]
 
     def add_done_callback(self, fn: Callable[[Future[Any]], object]) -> None:
-        if getattr(fn, "__module__", None) == asyncio.wrap_future.__module__:
+        is_of_asyncio = getattr(fn, "__module__", None) == asyncio.wrap_future.__module__
+        if is_of_asyncio and self.work is not None:
             fn = functools.partial(_copy_outcome_later, fn)
         super().add_done_callback(fn)
 
@@ -108,20 +118,23 @@ def _copy_outcome_later(copy: Callable[[Future[Any]], object], future: Future[An
 
 @functools.cache
 def observe_threads() -> None:
-    """Record the threads and the work of handlers from now on, except in a checkpoint."""
+    """Record the threads and the work of handlers from now on."""
     start = Thread.start
     submit: Callable[..., Any] = ThreadPoolExecutor.submit
 
     @functools.wraps(submit)
     def submitting(pool: ThreadPoolExecutor, function: Any, /, *args: Any, **kwargs: Any) -> Any:
         context = calling_execution()
-        # A replay skips a checkpoint's function, so what that function starts needs no record.
-        if context is None or INSIDE.get() is not None or _is_of_interpreters(pool):
+        if context is None or _is_of_interpreters(pool):
             return submit(pool, function, *args, **kwargs)
-        work = PoolWork(context)
+        work = None
+        # A replay skips a checkpoint's function, so what that function starts is no branch.
+        if INSIDE.get() is None:
+            work = PoolWork(context)
+            function = functools.partial(work.run, function)
         IN_POOL.is_submitting = True
         try:
-            future: Any = submit(pool, functools.partial(work.run, function), *args, **kwargs)
+            future: Any = submit(pool, function, *args, **kwargs)
         finally:
             IN_POOL.is_submitting = False
         if type(future) is Future:  # a pool cannot be told which class to use
@@ -171,13 +184,33 @@ def running_branch() -> object:
     return task or IN_POOL.work or threading.current_thread()
 
 
-def unfinished_work(context: ExecutionContext) -> list[PoolWork]:
+def unfinished_futures(context: ExecutionContext) -> list[Any]:
     """Return what a handler has submitted to pools, unless it has ended or was cancelled."""
     with _lock:
         if not (futures := _SUBMITTED.get((context.execution_id, context.token))):
             return []
         futures -= {each for each in futures if each.done()}
-        return [each.work for each in futures]
+        return list(futures)
+
+
+def outlasting_work(context: ExecutionContext, outcome: object) -> list[Future[Any]]:
+    """Return the work of an ended handler for which its lease must last. No thread can be stopped.
+
+    After an interruption, or the failure of a job with a concurrency key, that is all of it: the
+    retry or the key's next job would run beside it. Otherwise a job with a key waits only for what
+    it has begun to wait for, because a library's background work may never end.
+    """
+    has_key = bool(context.delivery.concurrency_key)
+    if context.must_stop or (has_key and isinstance(outcome, Exception)):
+        return unfinished_futures(context)
+    return [each for each in unfinished_futures(context) if has_key and each.is_abandoned]
+
+
+def wait_for_outlasting_work(context: ExecutionContext, outcome: object) -> None:
+    """Block until `outlasting_work` has ended."""
+    while futures := outlasting_work(context, outcome):
+        with suppress(CancelledError):
+            Future.exception(futures[0])  # the subclass's method would count as the handler's read
 
 
 def has_busy_threads(context: ExecutionContext) -> bool:
@@ -185,7 +218,8 @@ def has_busy_threads(context: ExecutionContext) -> bool:
     # A pool's threads are not in `ON_CHANGE`. They stay alive while idle, so only their work
     # counts.
     own = (thread for thread in threads_of(context) if thread in ON_CHANGE)
-    return bool(unfinished_work(context)) or any(thread.is_alive() for thread in own)
+    has_work = any(each.work is not None for each in unfinished_futures(context))
+    return has_work or any(thread.is_alive() for thread in own)
 
 
 def threads_of(context: ExecutionContext) -> list[Thread]:

@@ -9,7 +9,6 @@ import sys
 import threading
 import traceback
 from collections.abc import Iterator
-from concurrent.futures import Future
 from contextvars import Context
 from functools import partial
 from types import FrameType
@@ -29,8 +28,6 @@ class AttemptTimedOut(LeaseLost):
     why = ""
     stack = ""
     """Where the handler was, in the format of a traceback."""
-    threads: tuple[Future[Any], ...] = ()
-    """The handler's calls of `asyncio.to_thread`, which continue when it is cancelled."""
 
 
 def time_out(context: ExecutionContext, task: asyncio.Task[None] | None, why: str) -> None:
@@ -40,14 +37,12 @@ def time_out(context: ExecutionContext, task: asyncio.Task[None] | None, why: st
         error = AttemptTimedOut(f"{context.execution_id}, token {context.token}: {why}")
         error.why = why
         error.stack = stack_of(context, task)
-        # These threads outlive the cancellation, and the lease must not end while they run.
-        error.threads = tuple(future for _, future in _threads_of(context) if future is not None)
         context.lose(error)
 
 
 def stack_of(context: ExecutionContext, task: asyncio.Task[None] | None = None) -> str:
     """Render the current stack of a handler; "" if it is not running in this process."""
-    frames = next((frames for frames, _ in _threads_of(context)), None)
+    frames = next(_threads_of(context), None)
     if frames is None:
         frames = [] if task is None else list(awaiting_frames(task.get_coro()))
     while frames and _module(frames[0]).startswith("timeball.client."):
@@ -61,7 +56,7 @@ def stack_of(context: ExecutionContext, task: asyncio.Task[None] | None = None) 
     return text.encode("utf-8", "replace").decode()
 
 
-def _threads_of(context: ExecutionContext) -> Iterator[tuple[list[FrameType], Future[Any] | None]]:
+def _threads_of(context: ExecutionContext) -> Iterator[list[FrameType]]:
     """Yield the frames of each thread that works for a handler, outermost first."""
     stacks = sys._current_frames()
     stacks.pop(threading.get_ident(), None)  # a frame that refers to itself would keep all of them
@@ -72,15 +67,14 @@ def _threads_of(context: ExecutionContext) -> Iterator[tuple[list[FrameType], Fu
             if module == __name__:  # that thread is searching too
                 break
             if module in _CALLERS and frame.f_locals.get("context") is context:
-                yield frames[::-1], None
+                yield frames[::-1]
                 break
             if (
                 module == "concurrent.futures.thread"
                 and frame.f_code.co_qualname == "_WorkItem.run"
             ):
-                item: Any = frame.f_locals.get("self")
-                if _variables_of(item).get(CURRENT) is context:
-                    yield frames[::-1], item.future
+                if _variables_of(frame.f_locals.get("self")).get(CURRENT) is context:
+                    yield frames[::-1]
                 break
             frames.append(frame)
 

@@ -120,7 +120,6 @@ class BatchCalls:
             # The handler runs under the call's context, so only that has recorded where it was.
             if isinstance(own.loss, AttemptTimedOut) and isinstance(context.loss, AttemptTimedOut):
                 own.loss.stack = context.loss.stack
-                own.loss.threads = context.loss.threads
             if job.delivery.token in outcomes:
                 decided[job] = outcomes[job.delivery.token]
             elif own.must_stop:

@@ -80,6 +80,7 @@ TIERS = {
         *_in("integration/client", "client_conformance client_live client_secure durable_cancel"),
         *_in("integration/client", "fencing_postgres store_commands"),
         *_of("integration/client/test_stopped_workers.py", "processes_of_an_attempt"),
+        "integration/client/test_keys_apart.py::test_jobs_of_one_key_never_overlap[few]",
         *_in("integration/client", "worker_command worker_live worker_replacement worker_signals"),
         *_in("integration/cluster", "backup_live cluster_failures cluster_recover raft_tls"),
         *_in("integration/deployment", "checklist deployment_files readiness"),

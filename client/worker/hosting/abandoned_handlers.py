@@ -15,7 +15,7 @@ from contextlib import suppress
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import TimeballError
-from timeball.client.handlers.threads import HANDLER_THREADS
+from timeball.client.handlers.threads import HANDLER_THREADS, unfinished_futures
 from timeball.client.messages import Success
 from timeball.client.runtime.log_thread import DeferringLogger, logging_in_background
 from timeball.client.worker.hosting.link import Abandoned
@@ -111,7 +111,8 @@ def report_when_ended(
 
 def _is_running(handler: Lease) -> bool:
     is_in_loop = handler.task is not None and not handler.task.done()
-    return is_in_loop or handler.context in HANDLER_THREADS
+    context = handler.context
+    return is_in_loop or context in HANDLER_THREADS or bool(unfinished_futures(context))
 
 
 @atexit.register

@@ -235,6 +235,8 @@ def deliveries(
         )
         if step is not None:
             delivery = with_schedule(delivery, execution, step)
+        if options is not NO_OPTIONS and options.concurrency_key:
+            delivery = replace(delivery, concurrency_key=options.concurrency_key)
         # The clean-up of a cancelled job must not wait for a limit.
         if (
             options is not NO_OPTIONS
