@@ -21,8 +21,7 @@ async def requires(session: Session, count: int) -> None:
 
 
 async def concurrency_keys(session: Session, count: int) -> None:
-    """Two jobs for each key, one at a time, so that the second is held back; then no limit."""
-    await session.request("PATCH", f"/v1/queues/{QUEUE}", {"max_concurrency_per_key": 1})
+    """Two jobs for each key, one at a time, so that the second is held back; then both."""
     keys = [{"concurrency_key": f"account-{number}"} for number in range(count)]
     await session.come_due_together(keys + keys)
     held = await session.claim_many(count)
@@ -30,7 +29,7 @@ async def concurrency_keys(session: Session, count: int) -> None:
     await session.create([{"priority": 0}])
     held += await session.claim_many(1)  # it is found behind all that are held back
     await session.observe()
-    await session.request("PATCH", f"/v1/queues/{QUEUE}", {"max_concurrency_per_key": None})
+    await session.request("PATCH", f"/v1/queues/{QUEUE}", {"max_concurrency_per_key": 2})
     await session.complete(held + await session.claim_many(count))
 
 
@@ -51,7 +50,6 @@ async def limit_keys(session: Session, count: int) -> None:
 
 async def serial_limit_keys(session: Session, count: int) -> None:
     """Jobs of one concurrency key run one at a time, each with its own key of a named limit."""
-    await session.request("PATCH", f"/v1/queues/{QUEUE}", {"max_concurrency_per_key": 1})
     await session.request("PATCH", "/v1/limits/user", {"max_concurrency": 1})
     uses = [{"name": "user", "key": f"u-{number}"} for number in range(count)]
     await session.come_due_together([{"concurrency_key": "one", "limits": [use]} for use in uses])

@@ -248,7 +248,7 @@ class Client(
             idempotency_key: Creates with the same key make only one job.
             idempotency: The scope and lifetime of that key, and how a duplicate is treated.
             debounce: Merges creates with one key into a job that runs after the last of them.
-            concurrency_key: Groups jobs for the queue's `max_concurrency_per_key`.
+            concurrency_key: Jobs with the same key run one at a time, or as the queue states.
             requires: Tags that a worker must have to receive the job.
             tags: Labels for finding the job with `jobs`.
             expires_at: For a one-time job: no attempt starts at or after this timestamp.
@@ -259,7 +259,8 @@ class Client(
             pin: The name of an app, to keep each execution on the version of it that began it.
             batch: Has the job delivered together with others; `App.batch` sets it.
             on_end: A task that takes an `Ending`. It gets a job when this one ends, in any way.
-            hold_key: Whether it keeps its `concurrency_key` from its first start until it ends.
+            hold_key: Whether it keeps its `concurrency_key` from its first start until it ends, and
+                as a dead letter. With "until_dead", the key's other jobs go on after its death.
             limits: Named limits that must all allow an attempt, such as `[tenant.key("acme")]`.
             request_id: Lets the cluster recognise a repeat of this call. Default: random.
 

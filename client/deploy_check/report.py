@@ -75,11 +75,6 @@ class Findings:
         if len(found.examples) < _MAX_EXAMPLES and example not in found.examples:
             found.examples.append(example)
 
-    def add_for_task(self, queue: str, task: str, verdict: Verdict) -> None:
-        """Record a verdict on a task's code, which counts no jobs."""
-        key = verdict.severity, queue, task, verdict.detail
-        self._found[key] = Finding(verdict.severity, queue, task, verdict.detail)
-
     def sorted(self) -> list[Finding]:
         """Return the errors first, and the most frequent first within a severity."""
         # "error" comes first in alphabetical order.

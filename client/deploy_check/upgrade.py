@@ -1,172 +1,103 @@
-"""Finds the steps of docs/upgrading.md that a program and its cluster show while 0.24 runs.
+"""Finds the steps of docs/upgrading.md that a program and its cluster show while 0.25 runs.
 
 These are the changes that no import refuses. Whether one hurts depends on what the code does, so
 none is an error. Recent jobs stand for what the callers will go on sending.
 """
 
-from collections.abc import AsyncIterator, Iterable, Iterator
-from typing import Any, NamedTuple
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
 
 from timeball.client.api.client import Client
-from timeball.client.definitions.cron_dialects import refuse_quartz_days
-from timeball.client.deploy_check.new_code import NewCode, check_arguments
-from timeball.client.deploy_check.report import generalized
-from timeball.client.errors import InvalidRequest
-from timeball.client.messages import (
-    DEFAULT_PRIORITY,
-    MAX_BATCH,
-    OWN_TASKS,
-    ClusterView,
-    DeclarationResult,
-    FoundExecution,
-    Recurring,
-    ScheduleView,
-)
-from timeball.client.messages.schedule_list import TASK_OWNER_PREFIX
-from timeball.client.outbox.outbox import deferring_databases
-from timeball.client.tasks import Task
-from timeball.client.tasks.time_zones import zone_at_next_put
+from timeball.client.errors import NotFound
+from timeball.client.messages import MAX_BATCH, JobView
+from timeball.client.tasks.queues import queue_declarations
 from timeball.client.worker.hosting.discovery import Discovered
 
-_PREVIOUS = "0.24."
-_FULL_ARCHIVE_PCT = 60
-"""From here a node of this release warns, if it may delete nothing."""
+_PREVIOUS: Final = "0.25."
+_ENDED_JOBS: Final = 20
+"""How many of each task are read. Each takes a request, because a search shows no keys."""
 
-_SOFT_TIMEOUT = "`except Exception` no longer catches SoftTimeout; clean up in `finally`"
-_ONE_ATTEMPT = (
-    "a job with one attempt becomes a dead letter if a deploy interrupts it; raise --drain above "
-    "its duration"
+_ONE_PER_KEY: Final = (
+    "jobs with the same concurrency_key run one at a time, and a batch gets one of each key; to "
+    "allow more, declare app.queue({queue!r}, max_concurrency_per_key=N) before you upgrade the "
+    "nodes, or use partition_key for a key that only takes turns"
 )
-_DEFERRED = "a worker refuses an outbox in SQLite without a transaction_mode; set it to IMMEDIATE"
-_INHERITED = "work that these tasks start inherits their priority and partition key by default"
+_DEAD_HOLDS_KEY: Final = (
+    "a dead letter with hold_key=True stops the later jobs of its key until it is replayed or "
+    "purged; to let them go on, deploy hold_key='until_dead' once the nodes are upgraded"
+)
 
 
-class Step(NamedTuple):
-    """What changes, and the name of a task, schedule, API key or cluster that it concerns."""
+class _KeyUse(NamedTuple):
+    """How a task or a job uses concurrency keys."""
 
-    text: str
     subject: str
+    queue: str
+    has_key: bool
+    holds_if_dead: bool
 
 
-async def upgrade_steps(
-    client: Client, found: Discovered, changes: Iterable[DeclarationResult], *, forced: bool
-) -> dict[str, list[str]]:
-    """Return the subjects of each step. Unless `forced`, there are none once 0.24 has gone."""
-    cluster = await client.cluster()
-    workers = [each async for each in client.workers()]
-    releases = {cluster.version, *(each.version for each in workers)}
+async def upgrade_steps(client: Client, found: Discovered, *, forced: bool) -> dict[str, list[str]]:
+    """Return the tasks that each step concerns. Unless `forced`, none once 0.25 has gone."""
+    releases = {(await client.cluster()).version}
+    releases |= {each.version async for each in client.workers()}
     if not (forced or any(each.startswith(_PREVIOUS) for each in releases)):
         return {}
-    code = NewCode(found, [])
-    steps = list(_of_cluster(cluster))
-    steps += [Step(_DEFERRED, alias) for alias in deferring_databases()]
+    limited = {each.name async for each in client.queues() if each.max_concurrency_per_key}
+    for declared in queue_declarations(found.tasks, found.modules, only_used=False).queues:
+        if declared.limits.max_concurrency_per_key:
+            limited.add(declared.queue)
+    uses = set(_uses_in_code(found))
+    uses |= {_use_of(job) async for job in _recent_jobs(client, found)}
+    steps: dict[str, set[str]] = {}
+    for use in sorted(uses):
+        if use.has_key and use.queue not in limited:
+            steps.setdefault(_ONE_PER_KEY.format(queue=use.queue), set()).add(use.subject)
+        if use.holds_if_dead:
+            steps.setdefault(_DEAD_HOLDS_KEY, set()).add(use.subject)
+    return {text: sorted(subjects) for text, subjects in steps.items()}
+
+
+def _uses_in_code(found: Discovered) -> Iterator[_KeyUse]:
     for task in found.tasks:
-        steps += _of_task(task)
-    changed = set()
-    for change in changes:
-        if change.status == "undeclared" and change.job_id:
-            steps.append(Step("a schedule that has left the code stops", change.name))
-        elif change.status == "changed":
-            changed.add(change.job_id)
+        hold_key = task.declared_options.get("hold_key")
+        # A task that holds its key usually gets that key from its callers.
+        has_key = bool(hold_key or task.declared_options.get("concurrency_key"))
+        yield _KeyUse(task.name, task.queue, has_key, hold_key is True)
+
+
+def _use_of(job: JobView) -> _KeyUse:
+    has_key = bool(job.concurrency_key)
+    holds_if_dead = has_key and bool(job.hold_key) and not job.holds_until_dead
+    return _KeyUse(job.task or f"jobs of queue {job.queue}", job.queue, has_key, holds_if_dead)
+
+
+async def _recent_jobs(client: Client, found: Discovered) -> AsyncIterator[JobView]:
+    """Yield the schedules, and the newest jobs of each task and of each of their queues."""
+    names = {task.name for task in found.tasks}
     async for view in client.schedules(page_size=MAX_BATCH):
-        steps += _of_schedule(view, code, is_changed=view.job.job_id in changed)
-    for name in sorted({*(task.name for task in found.tasks), *OWN_TASKS}):
-        async for job in _recent_jobs(client, task=name):
-            steps += _of_job(job, code)
-    for queue in sorted({queue for each in workers if not each.tasks for queue in each.queues}):
-        text = f"an --exec or --http worker of queue {queue!r} needs --task for these tasks"
-        jobs = _recent_jobs(client, queue=queue)
-        steps += [Step(text, x.task) async for x in jobs if x.task and x.task not in OWN_TASKS]
-    text = "these keys get sensitive arguments only if they ask, with the role submit or operate"
-    reveals = client.audit_log(action="reveal", page_size=MAX_BATCH)
-    steps += [Step(text, each.actor) async for each in reveals]
-    return _grouped(steps)
-
-
-async def _recent_jobs(client: Client, **filters: Any) -> AsyncIterator[FoundExecution]:
-    """Read one page of each kind, because a whole search could go through all of the history."""
-    for state in ("unfinished", "finished"):
-        page = await client.search_page(state=state, limit=MAX_BATCH, **filters)
-        for job in page.executions:
+        if view.job.task in names:
+            yield view.job
+    for queue in sorted({task.queue for task in found.tasks}):
+        async for job in _newest(client, queue=queue):
+            if not job.task:
+                yield job
+    for name in sorted(names):
+        async for job in _newest(client, task=name):
             yield job
+        ended = await client.search_page(state="finished", task=name, limit=_ENDED_JOBS)
+        for job_id in {each.job_id for each in ended.executions}:
+            with suppress(NotFound):
+                yield await client.job(job_id)
 
 
-def _of_cluster(cluster: ClusterView) -> Iterator[Step]:
-    if cluster.totals.get("keys_forgotten"):
-        yield Step(
-            "idempotency keys have been forgotten early, and now get 429 if they fill the memory "
-            "budget; add memory, or shorten idempotency_window_ms",
-            cluster.cluster,
-        )
-    archive = cluster.archive
-    if archive and archive.bytes * 100 > archive.max_bytes * _FULL_ARCHIVE_PCT:
-        yield Step(
-            "the archive is nearly full, and new jobs get 429 if it has mostly dead letters and "
-            "queues with --archive-keep; raise max_bytes, or purge",
-            cluster.cluster,
-        )
-
-
-def _of_task(task: Task[..., Any]) -> Iterator[Step]:
-    options = task.options
-    if task._policy and task._policy.soft_ms:
-        yield Step(_SOFT_TIMEOUT, task.name)
-    if (retry := options.get("retry")) and retry.max_attempts == 1:
-        yield Step(_ONE_ATTEMPT, task.name)
-    if options.get("priority") not in (None, DEFAULT_PRIORITY) or options.get("partition_key"):
-        yield Step(_INHERITED, task.name)
-
-
-def _of_schedule(view: ScheduleView, code: NewCode, *, is_changed: bool) -> Iterator[Step]:
-    job = view.job
-    task = code.task(job.queue, job.task)
-    is_put = view.owner.startswith(TASK_OWNER_PREFIX)
-    # The check cannot see the call of `put_schedule`, which may state a zone.
-    if task and (is_put or is_changed) and isinstance(job.schedule, Recurring):
-        if zone := zone_at_next_put(task.app, job.schedule):
-            yield Step(
-                f"these tasks have schedules in UTC, which move to {zone} when they are next "
-                "declared or put without a zone; to keep their times, state time_zone='UTC'",
-                job.task,
-            )
-    for rule in getattr(job.schedule, "schedules", [job.schedule]):
-        try:
-            refuse_quartz_days(getattr(rule, "expression", ""), "schedule")
-        except InvalidRequest as error:
-            yield Step(f"its next put is refused: {error.detail}", view.shown_name or job.job_id)
-
-
-def _of_job(job: FoundExecution, code: NewCode) -> Iterator[Step]:
-    task = code.task(job.queue, job.task)
-    if job.task in OWN_TASKS:
-        yield Step("only the role admin defines jobs of these tasks", job.task)
-    elif task is None:
-        return
-    elif task.app and (app := code.other_app(job)):
-        yield Step(
-            f"the jobs of app {app!r} wait for its own workers; if this code is to run them, give "
-            f"its workers `--tag of-app:{app}` before you upgrade the nodes",
-            job.task,
-        )
-        return
-    elif job.state == "succeeded":  # the check itself reports the unfinished ones
-        verdict = check_arguments(task, job.payload)
-        if verdict and verdict.severity == "error":
-            yield Step(f"recent jobs would now be refused: {verdict.detail}", job.task)
-    # A call may have other options than its task.
-    if job.max_attempts == 1:
-        yield Step(_ONE_ATTEMPT, job.task)
-    if task and job.priority not in (None, DEFAULT_PRIORITY):
-        yield Step(_INHERITED, job.task)
-    for warning in job.warnings:
-        yield Step(f"recent jobs have this warning, which may now be an error: {warning}", job.task)
-
-
-def _grouped(steps: Iterable[Step]) -> dict[str, list[str]]:
-    """Texts that differ only in ids or values are one step, with the first of them."""
-    texts: dict[str, str] = {}
-    subjects: dict[str, set[str]] = {}
-    for step in steps:
-        text = texts.setdefault(generalized(step.text), step.text)
-        subjects.setdefault(text, set()).add(step.subject)
-    return {text: sorted(names) for text, names in subjects.items()}
+async def _newest(client: Client, **filters: Any) -> AsyncIterator[JobView]:
+    """Read one page, because a queue may have millions of jobs."""
+    count = 0
+    with suppress(NotFound):  # the queue has never been used
+        async for job in client.jobs(page_size=MAX_BATCH, **filters):
+            yield job
+            count += 1
+            if count == MAX_BATCH:
+                return

@@ -1,7 +1,7 @@
 """Optional job settings: task, concurrency key, required worker tags, search tags and others."""
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, Protocol, TypedDict
+from typing import Annotated, Any, Literal, Protocol, TypedDict
 
 from msgspec import UNSET, Meta, UnsetType
 
@@ -42,6 +42,9 @@ class Batch(Request, frozen=True, omit_defaults=True, metaclass=NamedUnits):
     key: Annotated[str, Meta(max_length=255)] = ""
 
 
+HoldKey = bool | Literal["until_dead"]
+
+
 def inheritable(passed: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
     """Return which of a running job's values a new job takes, if it states the options `own`."""
     taken = {name: value for name, value in passed.items() if own.get(name) is None}
@@ -75,7 +78,7 @@ class Reaction(Request, frozen=True, omit_defaults=True):
     requires: Tags = ()
     tags: Tags = ()
     cleanup_timeout_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = None
-    hold_key: bool | None = None
+    hold_key: HoldKey | None = None
     limits: LimitUses = ()
     pin: Annotated[str, Meta(max_length=MAX_TAG)] = ""
     batch: Batch | None = None
@@ -92,7 +95,7 @@ class ReactingTask(Protocol):
 class JobOptions(Request, frozen=True, kw_only=True):
     """Optional settings of one-time and recurring jobs.
 
-    The queue's settings limit how many jobs with the same `concurrency_key` run at once. Only
+    Jobs with the same `concurrency_key` run one at a time, unless the queue allows more. Only
     workers whose tags include all of `requires` receive the job. `tags` are for searching. An
     execution is skipped if no attempt has started `expires_after_ms` after its nominal time, and no
     retry starts after that. `task` names what the job runs; workers that list their tasks receive
@@ -104,7 +107,8 @@ class JobOptions(Request, frozen=True, kw_only=True):
 
     After a cancellation, a durable task with `cleanup_timeout_ms` resumes for at most that long, to
     clean up. A job with `hold_key` keeps its `concurrency_key` from its first start until it ends,
-    and lends it to its children. With a limit of one, such jobs run in strict order.
+    and lends it to its children. With a limit of one, such jobs run in strict order. A dead letter
+    keeps the key until it is replayed or purged, unless `hold_key` is "until_dead".
     """
 
     concurrency_key: Annotated[str, Meta(max_length=255)] = ""
@@ -113,7 +117,7 @@ class JobOptions(Request, frozen=True, kw_only=True):
     expires_after_ms: ExpiresAfter | None = None
     task: Annotated[str, Meta(max_length=MAX_TASK_NAME)] = ""
     cleanup_timeout_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = None
-    hold_key: bool | None = None
+    hold_key: HoldKey | None = None
     deadline_ms: ExpiresAfter | None = None
     limits: LimitUses = ()
     pin: Annotated[str, Meta(max_length=MAX_TAG)] = ""
@@ -144,7 +148,7 @@ class JobOptionKeywords(TypedDict, total=False):
     expires_after_ms: Duration | None
     task: str
     cleanup_timeout_ms: Duration | None
-    hold_key: bool | None
+    hold_key: HoldKey | None
     pin: str
     deadline_ms: Duration | None
     limits: Sequence[Any]

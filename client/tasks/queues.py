@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from timeball.client.api.queues import expect_key_limit
 from timeball.client.definitions.named_limits import Limit
 from timeball.client.definitions.times import duration_ms, normalized
 from timeball.client.messages import (
@@ -57,7 +56,7 @@ class QueueMethods:
         Args:
             name: The queue's name.
             max_concurrency: The most jobs that run at once, across all workers.
-            max_concurrency_per_key: The same, for each `concurrency_key`.
+            max_concurrency_per_key: The same, for each `concurrency_key`. Default: one.
             rate_limit: The most jobs and retries that start in any period.
             max_pending: The most jobs that may wait. Default: a share of the cluster's limit.
             max_bytes: The most memory for its unfinished jobs. Default: a share of the budget.
@@ -92,10 +91,6 @@ class QueueMethods:
             if task.queue == name:
                 _warn_if_below_batch(task, f"queue {name!r}", new.limits)
         self._queues[name] = new, origin
-        if max_concurrency_per_key:
-            # An enqueue may precede the first worker,
-            # and must not warn that the queue lacks this limit.
-            expect_key_limit(name)
 
     def _check_batch_limits(self, task: Task[..., Any]) -> None:
         """Warn of the limits declared so far that keep a new task's batches from filling."""
@@ -126,17 +121,6 @@ def _warn_if_below_batch(
                 f"{bound * batch.size} or lower the size. To limit calls exactly, let the function "
                 "pass its list to a plain task that has the limit, and wait for the result"
             )
-
-
-def needed_key_limit(task: Task[..., Any], queue: str) -> str:
-    """Return what to report if `queue` has no limit per key; "" if the task needs none."""
-    if not task.declared_options.get("hold_key"):
-        return ""
-    return (
-        f"task {task.name!r} has hold_key=True, but queue {queue!r} has no limit per key, so its "
-        f"jobs there wait rather than run out of order: declare app.queue({queue!r}, "
-        "max_concurrency_per_key=1)"
-    )
 
 
 def _apps_of(tasks: Sequence[Task[..., Any]], modules: Iterable[str]) -> list[Any]:

@@ -6,13 +6,10 @@ from datetime import datetime, tzinfo
 from typing import Any
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 
-from msgspec.structs import replace
-
 from timeball.client.definitions.schedule_zones import lacks_zone, with_zone
 from timeball.client.definitions.times import normalized
 from timeball.client.errors import InvalidRequest
-from timeball.client.messages import Cron, CronRule, Interval, Recurring, Union
-from timeball.client.messages.schedules import UNSTATED_ZONE
+from timeball.client.messages import CronRule, Recurring, Union
 from timeball.client.runtime import django_project
 from timeball.client.runtime.local_zone import is_local_time_utc, local_time_zone
 
@@ -47,26 +44,6 @@ def in_zone_of[S](app: Any, schedule: S) -> S:
 
 def _default_zone(app: Any) -> str | None:
     return (None if app is None else app.time_zone) or django_project.time_zone()
-
-
-def zone_at_next_put(app: Any, stored: Recurring) -> str | None:
-    """Return the zone that a stored schedule would move to, if its put has stated none."""
-    zone = _default_zone(app)
-    if zone is None or not _differs_from_utc(zone):
-        return None
-    # The cluster does not store whether UTC was stated.
-    put = replace(_without_utc(stored), exclude=list(map(_without_utc, stored.exclude)))
-    if isinstance(put, Union):
-        put = replace(put, schedules=list(map(_without_utc, put.schedules)))
-    return None if with_zone(put, zone) == put else zone
-
-
-def _without_utc(part: Any) -> Any:
-    if getattr(part, "time_zone", None) != "UTC":
-        return part
-    if isinstance(part, Interval) and not part.months:  # days have a zone only if it is stated
-        return part
-    return replace(part, time_zone=UNSTATED_ZONE if isinstance(part, Cron | CronRule) else None)
 
 
 def _rules_of(schedule: object) -> list[Any]:

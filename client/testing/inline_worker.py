@@ -49,7 +49,6 @@ from timeball.client.messages import (
     Suspension,
 )
 from timeball.client.tasks import BatchTask
-from timeball.client.tasks.queues import needed_key_limit
 from timeball.client.testing.catalog import Catalog
 from timeball.client.testing.cluster import NotIdle
 from timeball.client.testing.dormancy import has_ended
@@ -319,8 +318,6 @@ class InlineWorker:
     ) -> msgspec.Raw | Suspension | None:
         task = self._catalog.find(context.queue, context.delivery.task)
         assert task is not None, "only jobs with a known task are claimed"
-        if context.delivery.lacks_key_limit and (text := needed_key_limit(task, context.queue)):
-            raise RuntimeError(text)
         # The task runs inline, but one that a worker's process could not import must fail its test.
         handler = check_importable(task.handling, f"the task {task.name!r}")
         handler = self.replay_checks.wrap(self._transaction_keys.wrap(handler, context), context)

@@ -152,6 +152,5 @@ class Selection:
 
     def _is_ordered(self, job: Job) -> bool:
         """Whether the job has a place in the order of a key, which each queue keeps for itself."""
-        configured = self._machine.configured.get(job.queue)
-        limits_keys = configured is not None and configured.settings.max_concurrency_per_key > 0
+        limits_keys = self._machine.key_limit(job.queue) > 0
         return limits_keys and bool(job.options.hold_key and job.options.concurrency_key)

@@ -249,7 +249,7 @@ class Diagnosis:
             if jobs <= 0 or not (delay := self._of_ready(queue, needs, due_ms)):
                 continue
             # Only a claim moves jobs into the lane of their key.
-            if delay.cause in _SCALED_TO_ZERO and self._settings(queue).max_concurrency_per_key:
+            if delay.cause in _SCALED_TO_ZERO:
                 keys = ready.keyed.get(queue, {}).get(needs, {})
                 for (key, right), of_key in self._first(queue, keys.items(), len(groups)):
                     if at_key := self._at_key(queue, key, right, due_ms):
@@ -315,10 +315,16 @@ class Diagnosis:
         """Judge a concurrency key. The jobs behind an intended wait share it."""
         limiter = self._scheduler.limits.limiter(queue)
         state = self._state
-        places = self._settings(queue).max_concurrency_per_key
+        places = state.key_limit(queue)
         if limiter is None or not (key and places):
             return None
         self.examined += 1
+        keys = state.durable.keys
+        dead = [one for one in keys.rivals(queue, key, right) if one in keys.dead]
+        if len(dead) >= places:
+            job_id, nominal_ms = dead[0]
+            subject = f"{job_id}-{nominal_ms}"  # its execution id
+            return Delay(Cause.KEY_HELD_BY_DEAD, max(self._now_ms - due_ms, NOTICEABLE_MS), subject)
         ahead = []
         for one in self._ahead(queue, key, right):
             obstacles = state.limit_obstacles(one, self._now_ms)
@@ -336,8 +342,9 @@ class Diagnosis:
     def _ahead(self, queue: str, key: str, right: KeyRight) -> list[Execution]:
         """Return the waiting executions that hold a concurrency key, or have to get it first."""
         found = self._state.durable.keys.rivals(queue, key, right)
-        if not found and right is None and self._settings(queue).max_concurrency_per_key == 1:
+        if not found and right is None and self._state.key_limit(queue) == 1:
             found = self._scheduler.limits.order.first(queue, key)
+        found = [one for one in found if one not in self._state.durable.keys.dead]
         return [x for one in found[:_MAX_HOLDERS] if (x := self._state.execution(*one))]
 
     def _of_ready(

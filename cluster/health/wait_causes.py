@@ -87,6 +87,12 @@ class Cause(enum.Enum):
         "Roll the deploy back, or decide on each difference that `timeball parked list` shows",
         "critical",
     )
+    KEY_HELD_BY_DEAD = (
+        "A dead letter holds the concurrency key of {jobs} ({subject})",
+        "Mend its cause and use `timeball dead replay ID`, or go on without it: "
+        "`timeball dead purge ID`",
+        "critical",
+    )
     FULL_QUEUE_STALLED = (
         "Its work fills {subject}, and none of it ends",
         "Send what its started jobs wait for, cancel them, or raise the quota or the nodes' memory",

@@ -66,6 +66,7 @@ from timeball.cluster.state.features import (
     backups,
     cluster_pause,
     compaction,
+    dead_holds,
     declarations,
     ended_schedules,
     erasures,
@@ -116,6 +117,7 @@ FEATURES: Final[Sequence[Feature]] = (
     single_actions.FEATURE,
     cluster_pause.FEATURE,
     compaction.FEATURE,
+    dead_holds.FEATURE,
     declarations.FEATURE,
     ended_schedules.FEATURE,
     app_versions.FEATURE,
@@ -256,6 +258,8 @@ def _raise_level(store: Store, operation: operations.RaiseLevel) -> bool:
         # The leader has set aside the timers that wait for an earlier one, and must look again.
         for name in sorted(store.rounds.by_name):
             executions.touch_shared_line(store, store.rounds.by_name[name])
+    if operation.current < feature_levels.ONE_PER_KEY <= operation.level:
+        deadlocks.check_all_holders(store)
     _start_features(store)
     return True
 

@@ -223,6 +223,10 @@ class StateReader:
         configured = self._store.configured.get(queue)
         return configured is not None and configured.settings.state == PAUSED
 
+    def key_limit(self, queue: str) -> int:
+        """See `Store.key_limit`."""
+        return self._store.key_limit(queue)
+
     def holds_key_until_end(self, job: Job) -> bool:
         """Return whether a job's end frees its idempotency key."""
         return self._store.keys.kept(job.id) is not None

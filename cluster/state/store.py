@@ -272,6 +272,7 @@ class Store:
         self.deleted_runs = {}
         self.keys.of_deleted.clear()
         self.durable.shortages.clear()
+        self.durable.keys.freed.clear()
         self.limits.changed.clear()
         self.recurring.defined.clear()
         self.events = EventBatch()
@@ -304,6 +305,13 @@ class Store:
         counts = self.queues[name] = QueueCounts(name)
         self.queue_names.add(name)
         return counts
+
+    def key_limit(self, queue: str) -> int:
+        """Return how many jobs with one concurrency key may run at once; 0 for no limit."""
+        configured = self.configured.get(queue)
+        if configured is not None and configured.settings.max_concurrency_per_key:
+            return configured.settings.max_concurrency_per_key
+        return 1 if self.level >= feature_levels.ONE_PER_KEY else 0
 
     def drop_if_empty(self, counts: QueueCounts) -> None:
         """A queue exists only while it has jobs. Its settings are stored apart, and stay."""
@@ -401,6 +409,7 @@ class Store:
             + self.ended_schedules.size
             + self.outbox.size
             + self.owed_bytes
+            + self.durable.keys.dead_size
             + self.api_keys.size
             + _QUEUE_BYTES * len(self.queues)
             + _SETTING_BYTES * len(self.paused_tenants)

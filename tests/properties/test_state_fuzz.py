@@ -114,6 +114,8 @@ def hostile(kind: msgspec.inspect.Type, rng: random.Random, wrong: float) -> obj
             return rng.choice(BLOBS)
         case msgspec.inspect.EnumType(cls=members):
             return rng.choice(list(members))
+        case msgspec.inspect.LiteralType(values=literals):
+            return rng.choice(literals)
         case msgspec.inspect.BoolType():
             return rng.choice([True, False])
         case msgspec.inspect.NoneType():

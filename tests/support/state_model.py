@@ -384,10 +384,9 @@ class Model:
 
     def admits(self, job):
         """Whether the settings of its queue let an execution of the job be leased."""
-        if job.queue not in self.queues:
-            return True
-        queue = self.queues[job.queue]
-        settings, rate = queue.settings, queue.settings.rate_limit
+        queue = self.queues.get(job.queue)
+        settings = QueueSettings() if queue is None else queue.settings
+        rate = settings.rate_limit
         leased = [
             one.job.key
             for one in self.executions()
@@ -397,8 +396,7 @@ class Model:
             return False
         if settings.max_concurrency and len(leased) >= settings.max_concurrency:
             return False
-        most = settings.max_concurrency_per_key
-        if most and job.key and leased.count(job.key) >= most:
+        if job.key and leased.count(job.key) >= (settings.max_concurrency_per_key or 1):
             return False
         if rate:
             queue.refill(self.now_ms)

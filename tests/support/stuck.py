@@ -11,6 +11,7 @@ from support.alert_rules import promtool_test
 from timeball.client import (
     App,
     Every,
+    Failure,
     NewJob,
     Notification,
     NotificationCondition,
@@ -252,6 +253,16 @@ async def limit_too_low(site):
     job = await use_limit(site, cost=5)
     await site.client.set_limit("api", rate_limit=RateLimit(executions=1))
     return job
+
+
+@scenario
+async def key_held_by_dead(site):
+    ordered = {"concurrency_key": "ann", "hold_key": True}
+    await site.submit(**ordered)
+    (lease,) = (await site.client.claim(worker="w", queue=QUEUE)).executions
+    await site.client.fail([Failure(lease.execution_id, lease.token, "E", non_retryable=True)])
+    await site.start_worker()
+    return await site.submit(**ordered)
 
 
 @scenario

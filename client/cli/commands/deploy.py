@@ -125,7 +125,7 @@ def check(
                 Deploy(application, prune, queues=queues), client
             )
         )
-        steps = cli.call(lambda client: upgrade_steps(client, application, changes, forced=upgrade))
+        steps = cli.call(lambda client: upgrade_steps(client, application, forced=upgrade))
         options = ReplayOptions(**sampling) if replay else None
         if replay:
             output.note(_REALLY_RUNS)

@@ -196,11 +196,12 @@ def _notable_delays(queue: str, diagnosis: Diagnosis) -> list[Delay]:
     # `_check_pause` reports the cluster's pause once, in place of a finding for every queue.
     delays = [x for x in diagnosis.of_queue(queue) if x.cause is not Cause.CLUSTER_PAUSED]
     # A fault that has no count of jobs is not ordinary queueing, however short it is.
-    # Neither is a parked run.
+    # Neither is a parked run, or a key that a dead letter holds.
+    lasting = (Cause.PARKED, Cause.KEY_HELD_BY_DEAD)
     return [
         x
         for x in delays
-        if x.waited_ms >= LONG_WAIT_MS or (x.is_stuck and not x.jobs) or x.cause is Cause.PARKED
+        if x.waited_ms >= LONG_WAIT_MS or (x.is_stuck and not x.jobs) or x.cause in lasting
     ]
 
 

@@ -392,7 +392,7 @@ class LeaseAhead:
             if usable_claims <= 0 or queue in with_ready_work:
                 continue
             # The state would refuse what exceeds the queue's limits, or the jobs' named limits.
-            limiter = self._limits.limiter(queue)
+            limiter = self._limits.limiter_for(queue, executions)
             if limiter is not None:
                 executions = self._limits.ahead(limiter, executions, now_ms)
             named_limits = self._limits.gates.table

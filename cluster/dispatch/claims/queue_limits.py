@@ -5,8 +5,8 @@ in flight already count as leased, so that the leader proposes nothing that woul
 
 A queue without capacity is rechecked only when one of its leases ends, a claim in flight fails, its
 settings change, or its rate limit refills. At its rate limit, a queue still delivers resumptions.
-The `gatekeeper` decides for concurrency keys and named limits. A queue that has neither settings
-nor lanes has no state here.
+The `gatekeeper` decides for concurrency keys and named limits. A queue has state here only while
+it has settings, lanes, or due jobs with a concurrency key.
 """
 
 # Compiled with mypyc.
@@ -80,9 +80,8 @@ class QueueLimiter:
 
     def key_capacity(self, key: str, right: KeyRight) -> int:
         """How many executions with this right to a key may be bound now."""
-        configured = self._state.configured.get(self.queue)
-        most = 0 if configured is None else configured.settings.max_concurrency_per_key
-        if not most or not key:
+        most = self._state.key_limit(self.queue) if key else 0
+        if not most:
             return _UNBOUNDED
         counts = self._state.queues.get(self.queue)
         leased = 0 if counts is None else counts.leased_by_key.get(key, 0)
@@ -91,13 +90,11 @@ class QueueLimiter:
 
     @property
     def limits_keys(self) -> bool:
-        configured = self._state.configured.get(self.queue)
-        return configured is not None and configured.settings.max_concurrency_per_key > 0
+        return self._state.key_limit(self.queue) > 0
 
     def orders(self, job: Job) -> bool:
         """Return whether a job gets its concurrency key in strict order; see `key_order`."""
-        configured = self._state.configured.get(self.queue) if job.options.hold_key else None
-        return configured is not None and configured.settings.max_concurrency_per_key == 1
+        return bool(job.options.hold_key) and self._state.key_limit(self.queue) == 1
 
     def refill_ms(self, now_ms: int) -> int | None:
         """Return when the rate limit has capacity again, or None if waiting would not help."""
@@ -155,7 +152,7 @@ class QueueLimiter:
 
 
 class QueueLimits:
-    """The limiters of all queues that have settings or lanes."""
+    """The limiters of all queues that have settings, lanes, or due jobs with a concurrency key."""
 
     def __init__(
         self,
@@ -200,8 +197,21 @@ class QueueLimits:
         """The latest entry whose changes of named limits are known."""
 
     def limiter(self, queue: str) -> QueueLimiter | None:
-        """Return a queue's limiter, or None if it has neither settings nor lanes."""
+        """Return a queue's limiter, or None if nothing limits its due jobs."""
         return self._limiters.get(queue)
+
+    def limiter_for(self, queue: str, upcoming: Sequence[Execution]) -> QueueLimiter | None:
+        """Like `limiter`, for executions that are not due yet."""
+        for execution in upcoming:
+            if execution.job.options.concurrency_key:
+                return self._require_limiter(queue)
+        return self._limiters.get(queue)
+
+    def _require_limiter(self, queue: str) -> QueueLimiter:
+        limiter = self._limiters.get(queue)
+        if limiter is None:
+            limiter = self._limiters[queue] = QueueLimiter(self._state, queue)
+        return limiter
 
     def has_settings(self, queue: str) -> bool:
         return queue in self._state.configured
@@ -216,12 +226,13 @@ class QueueLimits:
             # that a run of a schedule has kept.
             if job.options is not NO_OPTIONS or execution.table is not None or limits_of(execution):
                 now_ms = now_ms or self._now_ms()
-                if job.options.hold_key:
-                    self.order.add(execution)
+                if job.options.concurrency_key:
+                    self._require_limiter(job.queue)
+                    if job.options.hold_key:
+                        self.order.add(execution)
                 uses = uses_of(execution, now_ms, self._state.level)
                 if uses or batch_size(execution) > 1:
-                    if job.queue not in self._limiters:
-                        self._limiters[job.queue] = QueueLimiter(self._state, job.queue)
+                    self._require_limiter(job.queue)
                     self.gates.add(execution, uses, now_ms)
                     continue
             plain.append(execution)
@@ -232,10 +243,11 @@ class QueueLimits:
 
     def discard(self, execution: Execution) -> bool:
         """Remove a due execution that no claim has taken. Return False if one has."""
-        if not self.gates.remove(execution):
-            return self._ready.discard(execution)
+        if self.gates.remove(execution):
+            self._wake()
+        elif not self._ready.discard(execution):
+            return False
         self._drop_if_unused(execution.job.queue)
-        self._wake()
         return True
 
     def has_turn(self, execution: Execution, name: str, uses: Uses) -> bool:
@@ -279,7 +291,8 @@ class QueueLimits:
         queue = limiter.queue
         offered = request.offered
         tasks = request.tasks
-        if not limiter.limits_keys and queue not in self._ready.lanes:
+        has_keys = limiter.limits_keys and queue in self._ready.keyed
+        if not has_keys and queue not in self._ready.lanes:
             executions = self._ready.take(
                 queue, limit, offered, tasks, MAX_CLAIM_BYTES, only_resumptions
             )
@@ -382,6 +395,8 @@ class QueueLimits:
             for limit, key in state.limits.changed:
                 gates.limit_changed(limit, key)
             gates.memory_changed()
+        for queue, key in state.durable.keys.freed:  # a purge touches no execution
+            gates.key_changed(queue, key)
         ended: dict[QueueLimiter, list[Execution]] = {}
         if self._limiters or gates.tickets:
             for record in touched:
@@ -467,17 +482,16 @@ class QueueLimits:
             self._release(limiter, self._now_ms())
 
     def _reconfigured(self, queue: str) -> None:
-        limiter = self._limiters.get(queue)
-        if limiter is None:
-            limiter = self._limiters[queue] = QueueLimiter(self._state, queue)
+        limiter = self._require_limiter(queue)
         self.gates.key_changed(queue, None)
         self._release(limiter, self._now_ms())
         self._drop_if_unused(queue)
 
     def _drop_if_unused(self, queue: str) -> None:
         limiter = self._limiters.get(queue)
-        is_needed = queue in self._state.configured or queue in self._ready.lanes
-        if limiter is not None and not (is_needed or limiter.bound or limiter.held):
+        if limiter is None or limiter.bound or limiter.held or queue in self._state.configured:
+            return
+        if queue not in self._ready.lanes and queue not in self._ready.keyed:
             del self._limiters[queue]
 
     def _mark_held(self, limiter: QueueLimiter, now_ms: int) -> None:

@@ -149,6 +149,7 @@ def refusal_of_all(
         if more.jobs and not max_jobs and _exceeds_share(jobs, free_jobs, memory.share_pct):
             return ChangeStatus.OVER_PENDING_SHARE
         with_keys = size if counts is None else size + counts.key_size
+        with_keys += store.durable.keys.dead_size_by_queue.get(queue, 0)
         if more.size and not max_bytes and _exceeds_share(with_keys, free, memory.share_pct):
             return ChangeStatus.OVER_MEMORY_SHARE
     return None

@@ -84,9 +84,12 @@ def _reopen(store: Store, execution: Execution) -> ItemResult:
     execution.attempts_used = 0
     execution.reason = ""
     if job.options.debounce is not None:
-        # It joins the end of its line. The replays of one entry share a number, so the newest of
-        # them runs last, although lists of dead letters start with it.
-        execution.sequence = store.applied_index * NUMBERED_PER_ENTRY
+        # It joins the end of its line, unless that line waits for the key that it holds. The
+        # replays of one entry share a number, so the newest of them runs last, although lists of
+        # dead letters start with it.
+        holds_key = (job.id, execution.nominal_ms) in store.durable.keys.dead
+        if not (holds_key and store.key_limit(job.queue) == 1):
+            execution.sequence = store.applied_index * NUMBERED_PER_ENTRY
         store.debounced.add(execution)
     reschedule(store, execution, TransitionEvent.REPLAY, store.log_time_ms)
     tables.start_deadline(store, execution)
@@ -100,17 +103,33 @@ def would_repeat_steps(store: Store, execution: Execution) -> bool:
 
 
 def purge_dead(store: Store, operation: PurgeDead) -> list[ItemResult]:
-    """Delete dead executions."""
+    """Delete dead executions, and free the concurrency keys that they hold."""
     return [_purge(store, *letter) for letter in operation.executions]
 
 
 def _purge(store: Store, job_id: int, nominal_ms: int, token: int) -> ItemResult:
     execution = _dead(store, job_id, nominal_ms, token)
-    if not isinstance(execution, Execution):
+    hold = store.durable.keys.dead.get((job_id, nominal_ms))
+    if isinstance(execution, Execution):
+        delete_dead(store, execution, REQUESTED)
+        store.durable.keys.discard_dead((job_id, nominal_ms))
+        store.counters.purged += 1
+    elif execution is ItemResult.UNKNOWN and hold is not None:
+        # The archives may have lost the letter or let it expire, and its key must still be freed.
+        purge_absent(store, hold.queue, job_id, nominal_ms, token=0)
+    else:
         return execution
-    delete_dead(store, execution, REQUESTED)
-    store.counters.purged += 1
     return ItemResult.ACCEPTED
+
+
+def purge_absent(store: Store, queue: str, job_id: int, nominal_ms: int, *, token: int) -> None:
+    """Purge a letter that has left memory. The archives delete it when they see the event."""
+    dead = ExecutionState.DEAD
+    store.events.add(
+        EventKind.PURGED, dead, queue, job_id, nominal_ms, token, 0, nominal_ms, "", REQUESTED
+    )
+    store.durable.keys.discard_dead((job_id, nominal_ms))
+    store.counters.purged += 1
 
 
 def _dead(store: Store, job_id: int, nominal_ms: int, token: int) -> Execution | ItemResult:

@@ -10,6 +10,7 @@ from typing import Final
 from timeball.cluster.state.apply import notification_counts, reactions, run_definitions
 from timeball.cluster.state.apply.durable import endings, idle, replies, successors, tables, waiters
 from timeball.cluster.state.apply.queues import has_limited_key
+from timeball.cluster.state.indexes.key_holders import DeadHold
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.events import EventKind
@@ -150,13 +151,15 @@ def reschedule(store: Store, execution: Execution, event: TransitionEvent, due_m
     if execution.table is not None and event is TransitionEvent.FAIL:
         tables.end_parking(store, execution)
     counts = store.queues[execution.job.queue]
+    # This is asked first, because a dead letter's hold ends when it leaves that state.
+    keeps_key = bool(execution.job.options.hold_key) and _keeps_key(store, execution, event)
     _leave(store, execution, counts)
     move(execution, event, _SCHEDULED)
     execution.due_ms = due_ms
     store.pending.add(due_ms, execution)
     if execution.attempts_used:
         store.retrying[execution] = None
-    if execution.job.options.hold_key and _keeps_key(store, execution, event):
+    if keeps_key:
         if execution.table is None:
             execution.table = ExecutionTable()
         store.durable.keys.add(execution)
@@ -177,10 +180,21 @@ def reschedule(store: Store, execution: Execution, event: TransitionEvent, due_m
 
 
 def _keeps_key(store: Store, execution: Execution, event: TransitionEvent) -> bool:
-    """A dead letter has given up its key, so its replay waits like a new job."""
+    """The replay of a dead letter that has given up its key waits like a new job."""
     if not execution.has_extra_state and store.level < feature_levels.ORDERED_KEYS:
         return False
-    return event is not TransitionEvent.REPLAY and has_limited_key(store, execution.job)
+    if event is TransitionEvent.REPLAY:
+        return (execution.job.id, execution.nominal_ms) in store.durable.keys.dead
+    return has_limited_key(store, execution.job)
+
+
+def _hold_key_while_dead(store: Store, dead: Execution) -> None:
+    """Keep the later jobs of a key from running without this one."""
+    job = dead.job
+    key = job.options.concurrency_key
+    if key and job.options.hold_key is True and store.level >= feature_levels.DEAD_HOLDS:
+        lender = None if dead.table is None else dead.table.key_lender
+        store.durable.keys.add_dead((job.id, dead.nominal_ms), DeadHold(job.queue, key, lender))
 
 
 def finish(
@@ -216,6 +230,7 @@ def finish(
         store.dead_bytes += kept_bytes(execution)
         counts.dead += 1
         counts.total_dead += 1
+        _hold_key_while_dead(store, execution)
     else:
         store.memory.finished += execution.size
         store.finished.append(execution)
@@ -500,6 +515,7 @@ def _leave(store: Store, execution: Execution, counts: QueueCounts) -> None:
     else:
         assert state is _DEAD, "only a dead execution leaves a terminal state"
         del store.dead[execution]
+        store.durable.keys.discard_dead((execution.job.id, execution.nominal_ms))
         store.dead_bytes -= kept_bytes(execution)
         store.memory.dead -= execution.size
         counts.dead -= 1

@@ -23,6 +23,7 @@ from timeball.cluster.state.apply.durable import tables
 from timeball.cluster.state.indexes.named_limits import TOO_MANY_KEYS, Obstacle
 from timeball.cluster.state.model.records import Attempt, Execution, limits_of
 from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus, WriteStatus
 from timeball.cluster.state.schema.named_limits import (
     Acquisition,
@@ -66,7 +67,9 @@ def obstacles_of(store: Store, execution: Execution, now_ms: int) -> list[Obstac
 def admit(store: Store, execution: Execution, token: int, claimed_ms: int) -> bool:
     """Return whether all limits allow this lease now. If so, take its share of each."""
     may_acquire = execution.table is not None  # an `ACQUIRE` checkpoint uses limits too
-    if not may_acquire and not store.configured and not limits_of(execution):
+    options = execution.job.options
+    has_key = options is not NO_OPTIONS and options.concurrency_key != ""
+    if not (may_acquire or has_key or store.configured or limits_of(execution)):
         return True
     limits = store.limits
     now_ms = store.log_time_ms

@@ -189,9 +189,7 @@ def is_draining(store: Store, queue: str) -> bool:
 
 def has_limited_key(store: Store, job: Job) -> bool:
     """Return whether a job has a concurrency key that its queue limits."""
-    configured = store.configured.get(job.queue)
-    limit = 0 if configured is None else configured.settings.max_concurrency_per_key
-    return limit > 0 and job.options.concurrency_key != ""
+    return job.options.concurrency_key != "" and store.key_limit(job.queue) > 0
 
 
 def is_resumption(execution: Execution) -> bool:
@@ -202,6 +200,8 @@ def is_resumption(execution: Execution) -> bool:
 def admit(store: Store, execution: Execution, claimed_ms: int) -> bool:
     """Return whether the queue's settings allow this lease now. If so, charge the rate limit."""
     job = execution.job
+    if has_limited_key(store, job) and not _key_has_room(store, execution):
+        return False
     configured = store.configured.get(job.queue)
     if configured is None:
         return True
@@ -212,20 +212,21 @@ def admit(store: Store, execution: Execution, claimed_ms: int) -> bool:
     # The runs of scheduled workflows are leased too, but must not take places from their steps.
     if settings.max_concurrency and counts.leased_to_workers >= settings.max_concurrency:
         return False
-    per_key = settings.max_concurrency_per_key
-    key = job.options.concurrency_key
-    if per_key and key:
-        leased = counts.leased_by_key.get(key, 0)
-        # Waiting jobs with `hold_key` count against the key too, except for their own descendants.
-        right = key_right(execution, store.level)
-        if store.durable.keys.capacity(job.queue, key, right, per_key, leased) <= 0:
-            return False
     meter = charged_meter(store, execution)
     if meter is not None:  # the rate comes last, so that a refused lease is not charged
         if not meter.capacity(store.log_time_ms):
             return False
         meter.add(store.log_time_ms, claimed_ms, 1)
     return True
+
+
+def _key_has_room(store: Store, execution: Execution) -> bool:
+    queue = execution.job.queue
+    key = execution.job.options.concurrency_key
+    leased = store.queues[queue].leased_by_key.get(key, 0)
+    # Waiting jobs with `hold_key` count against the key too, except for their own descendants.
+    right = key_right(execution, store.level)
+    return store.durable.keys.capacity(queue, key, right, store.key_limit(queue), leased) > 0
 
 
 def charged_meter(store: Store, execution: Execution) -> RateMeter | None:

@@ -300,7 +300,7 @@ def _is_being_reset(workflow: Workflow) -> bool:
 
 
 def delete_dead(store: Store, execution: Execution, reason: str) -> None:
-    """Delete a dead execution."""
+    """Delete a dead execution. Its concurrency key stays held; see `dead_letters.purge_dead`."""
     store.events.of_execution(execution, EventKind.PURGED, why=reason)
     del store.dead[execution]
     store.dead_bytes -= kept_bytes(execution)

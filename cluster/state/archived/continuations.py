@@ -67,6 +67,8 @@ def continue_execution(store: Store, operation: ContinueExecution) -> Continued:
         table.rewind(store.log_time_ms)  # `repair-time` does not reach the archive
         execution.table = table
         store.durable.add_pinned(execution)
+        if original is not None:
+            store.durable.keys.replace_dead(original, execution)
         waiters.wait_again(store, execution)
         store.recharge(execution)
     return Continued(ChangeStatus.CHANGED, execution.job.id, execution.nominal_ms)

@@ -24,7 +24,6 @@ from timeball.cluster.state.indexes import continued
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey
 from timeball.cluster.state.model.counts import Counters
-from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import NEVER_MS, expires_by
 from timeball.cluster.state.model.records import (
     Execution,
@@ -119,13 +118,8 @@ def purge_archived(store: Store, operation: PurgeArchived) -> LettersMoved:
             results.append(ItemResult.UNKNOWN)
             continue
         result = dead_letters.purge_dead(store, PurgeDead([(job_id, nominal_ms, token)]))[0]
-        # The letter is only in the archives, which delete it when they see this event.
         if result is ItemResult.UNKNOWN and queue and (job_id, nominal_ms) not in purged:
-            what = EventKind.PURGED
-            dead = ExecutionState.DEAD
-            why = dead_letters.REQUESTED
-            store.events.add(what, dead, queue, job_id, nominal_ms, token, 0, nominal_ms, "", why)
-            store.counters.purged += 1
+            dead_letters.purge_absent(store, queue, job_id, nominal_ms, token=token)
             result = ItemResult.ACCEPTED
         purged.add((job_id, nominal_ms))
         results.append(result)

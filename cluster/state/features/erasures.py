@@ -11,10 +11,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import retention
-from timeball.cluster.state.apply.dead_letters import REQUESTED
+from timeball.cluster.state.apply.dead_letters import purge_absent, purge_dead
 from timeball.cluster.state.apply.workflows.lifecycle import begin_drop
 from timeball.cluster.state.hooks import Feature, Section
-from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.redaction import redact_calls
 from timeball.cluster.state.model.sizes import kept_bytes
@@ -22,7 +21,7 @@ from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import WorkflowState
 from timeball.cluster.state.schema import bulk, feature_levels
 from timeball.cluster.state.schema.erasures import CALL, MESSAGE, RECORD, WHOLE, ErasedItem, Erasure
-from timeball.cluster.state.schema.operations import Erase, RaiseBarrier
+from timeball.cluster.state.schema.operations import Erase, PurgeDead, RaiseBarrier
 from timeball.cluster.state.store import EndedJob, Store
 
 _PART: Final = 32
@@ -108,14 +107,10 @@ def _delete(store: Store, items: list[ErasedItem]) -> None:
         if execution is not None and execution.state is not _DEAD:
             finished[execution] = None
         elif execution is not None:
-            retention.delete_dead(store, execution, REQUESTED)
-            store.counters.purged += 1
+            purge_dead(store, PurgeDead([(item.job, execution.nominal_ms, 0)]))
         elif item.dead_in:
-            # The letter is only in the archives. The count tells a replay in flight to read it
-            # again.
-            place = (item.dead_in, item.job, item.nominal_ms)
-            store.events.add(EventKind.PURGED, _DEAD, *place, 0, 0, item.nominal_ms, "", REQUESTED)
-            store.counters.purged += 1
+            # The letter is only in the archives. A replay in flight must read it again.
+            purge_absent(store, item.dead_in, item.job, item.nominal_ms, token=0)
     if any(map(store.jobs.get, schedules)):
         for ended in store.finished:
             if isinstance(ended, EndedJob) and ended.job.id in schedules:

@@ -4,18 +4,34 @@ A key's limit always bounds its leases. A holder also counts while it is schedul
 the key cannot begin before it ends. It lends its place to its descendants, because it may be
 waiting for them. A descendant may hold the key in turn, against the others with the same lender.
 So a holder and its descendants wait only for leases, or for holders that do not wait for them.
+
+A dead letter stays a holder until it is replayed or purged. Its record may leave memory before
+that, so its hold is stored by itself (`features.dead_holds`).
 """
 
-from typing import Final
+from typing import Final, NamedTuple
 
-from timeball.cluster.state.model.counts import discard_from, remove_from
-from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.counts import add_count, discard_from, remove_from
+from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.schema.feature_levels import KEY_RIGHTS
 
 type _Identity = tuple[int, int]
 type KeyRight = tuple[int, int] | None
 """What an execution's claim to its key rests on: `OWN`, the identity of its lender, or nothing."""
 OWN: Final = (0, 0)
+_DEAD_HOLD_BYTES: Final = 600
+
+
+class DeadHold(NamedTuple):
+    """The key that a dead letter holds."""
+
+    queue: str
+    key: str
+    lender: KeyRight
+
+    @property
+    def size(self) -> int:
+        return _DEAD_HOLD_BYTES + len(self.key.encode())
 
 
 def key_right(execution: Execution, level: int = KEY_RIGHTS) -> KeyRight:
@@ -37,16 +53,24 @@ def key_right(execution: Execution, level: int = KEY_RIGHTS) -> KeyRight:
 
 
 class KeyHolders:
-    """The executions whose tables have `holds_key` set."""
+    """The executions whose tables have `holds_key` set, and the dead letters that hold a key."""
 
     def __init__(self) -> None:
         self._by_key: dict[tuple[str, str], dict[_Identity, KeyRight]] = {}
         """By queue and key: the lender of each holder, by the holder's identity."""
         self._borrowers: dict[tuple[str, str], dict[Execution, _Identity]] = {}
         """By queue and key: the lender of each leased execution that has one."""
+        self.dead: dict[_Identity, DeadHold] = {}
+        self._dead_by_key: dict[tuple[str, str], dict[_Identity, KeyRight]] = {}
+        """Apart from `_by_key`: they may stay for weeks, and can be part of no deadlock."""
+        self.dead_size = 0
+        self.dead_size_by_queue: dict[str, int] = {}
+        self.freed: list[tuple[str, str]] = []
+        """The queue and key of each dead letter's hold that the latest entry has ended."""
 
     @property
     def has_holders(self) -> bool:
+        """Whether any unfinished execution holds a key."""
         return bool(self._by_key)
 
     def add(self, execution: Execution) -> None:
@@ -68,6 +92,34 @@ class KeyHolders:
         name = (job.queue, job.options.concurrency_key)
         remove_from(self._by_key, name, (job.id, execution.nominal_ms))
 
+    def add_dead(self, identity: _Identity, hold: DeadHold) -> None:
+        self.dead[identity] = hold
+        self._dead_by_key.setdefault((hold.queue, hold.key), {})[identity] = hold.lender
+        self.dead_size += hold.size
+        add_count(self.dead_size_by_queue, hold.queue, hold.size)
+
+    def discard_dead(self, identity: _Identity) -> None:
+        """End the hold of a dead letter, if it has one."""
+        hold = self.dead.pop(identity, None)
+        if hold is None:
+            return
+        remove_from(self._dead_by_key, (hold.queue, hold.key), identity)
+        self.dead_size -= hold.size
+        add_count(self.dead_size_by_queue, hold.queue, -hold.size)
+        self.freed.append((hold.queue, hold.key))
+
+    def dead_holders_of(self, queue: str, key: str) -> list[_Identity]:
+        return list(self._dead_by_key.get((queue, key), ()))
+
+    def replace_dead(self, identity: _Identity, execution: Execution) -> None:
+        """Give a dead letter's hold to the new execution that takes its place, if it fits that."""
+        job = execution.job
+        name = (job.queue, job.options.concurrency_key)
+        is_scheduled = execution.state is ExecutionState.SCHEDULED
+        if is_scheduled and job.options.hold_key and identity in self._dead_by_key.get(name, ()):
+            self.discard_dead(identity)
+            self.add(execution)
+
     def add_lease(self, execution: Execution) -> None:
         """Note that an execution is leased. It may be using its lender's place."""
         job = execution.job
@@ -81,7 +133,7 @@ class KeyHolders:
         discard_from(self._borrowers, name, execution)
 
     def holders_in(self, queues: set[str]) -> list[_Identity]:
-        """Return the holders of these queues' keys, in the same order on every node."""
+        """Return the unfinished holders in these queues, in the same order on every node."""
         groups = [holders for (queue, _), holders in self._by_key.items() if queue in queues]
         return sorted(one for holders in groups for one in holders)
 
@@ -91,7 +143,7 @@ class KeyHolders:
 
     def rivals(self, queue: str, key: str, right: KeyRight) -> list[_Identity]:
         """Return the holders that count against an execution with this right."""
-        holders = self._by_key.get((queue, key))
+        holders = self._all_of(queue, key)
         # A holder (`OWN`) has a place already. If holders counted against each other, a lowered
         # limit would stop them all.
         if holders is None or right == OWN:
@@ -103,7 +155,7 @@ class KeyHolders:
 
     def capacity(self, queue: str, key: str, right: KeyRight, limit: int, leased: int) -> int:
         """Return how many executions with this right may be leased. It may be negative."""
-        holders = self._by_key.get((queue, key))
+        holders = self._all_of(queue, key)
         free = limit - leased
         if holders is None or right == OWN:
             return free
@@ -121,3 +173,10 @@ class KeyHolders:
                 in_use.add(lender)
                 lender = holders.get(lender)
         return free - sum(one not in in_use for one in rivals)
+
+    def _all_of(self, queue: str, key: str) -> dict[_Identity, KeyRight] | None:
+        unfinished = self._by_key.get((queue, key))
+        dead = self._dead_by_key.get((queue, key))
+        if unfinished and dead:
+            return unfinished | dead
+        return unfinished or dead

@@ -166,6 +166,8 @@ OPTIONS = [
     Options(task="send"),
     Options("tenant-1", task="é"),
     Options("tenant-1", cleanup_timeout_ms=4_000, hold_key=True),
+    Options("tenant-2", hold_key=True),
+    Options("tenant-2", hold_key="until_dead"),
     Options(cleanup_timeout_ms=60_000),
 ]
 KEY_RULES = [

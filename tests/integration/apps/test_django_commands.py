@@ -107,9 +107,6 @@ def test_worker_refuses_to_relay_beside_sqlite_transactions_that_cannot_wait(pro
     assert refused.wait(30) != 0
     assert '"transaction_mode": "IMMEDIATE"' in refused.log.read_text()
     assert "Traceback" not in refused.log.read_text()
-    check = start(*timeball("deploy", "check", "--upgrade"), key=ADMIN, TIMEBALL_URLS="")
-    check.wait(30)
-    assert "without a transaction_mode" in check.log.read_text()
 
 
 CALLED_TASKS = """

@@ -66,6 +66,11 @@ def reorder_lines(store: Store) -> None:
 def adopt_key_rights(store: Store) -> None:
     """End the waits that changes of the overdraft have left behind below `KEY_RIGHTS`."""
     store.touched.extend(store.durable.holders)
+    check_all_holders(store)
+
+
+def check_all_holders(store: Store) -> None:
+    """End the cycles that a new rule for keys has closed."""
     _check_holders(store, store.durable.keys.holders_in(set(store.queues)))
 
 
@@ -192,9 +197,7 @@ class _Search:
 
     def _has_stuck_key(self, execution: Execution) -> bool:
         store = self._store
-        job = execution.job
-        configured = store.configured.get(job.queue)
-        limit = 0 if configured is None else configured.settings.max_concurrency_per_key
+        limit = store.key_limit(execution.job.queue)
         rivals = _rivals_of(store, execution)
         self._steps += len(rivals)
         # Sorted, because a node that has loaded a snapshot has them in another order.

@@ -13,6 +13,7 @@ from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.indexes.key_holders import key_right
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.durable import Activity
+from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS
 from timeball.cluster.state.store import Store, count_key
 
 
@@ -73,13 +74,13 @@ def _admitted_as(store: Store, execution: Execution) -> Activity:
     queue = execution.job.queue
     key = execution.job.options.concurrency_key
     configured = store.configured.get(queue)
-    if configured is None:
+    if configured is None and not key:
         return Activity.ACTIVE
-    settings = configured.settings
+    settings = DEFAULT_QUEUE_SETTINGS if configured is None else configured.settings
     counts = store.queues[queue]
     keys = store.durable.keys
     returning = [one.job for one in store.durable.returning if one.job.queue == queue]
-    if key and (limit := settings.max_concurrency_per_key):
+    if key and (limit := store.key_limit(queue)):
         right = key_right(execution, store.level)
         if keys.capacity(queue, key, right, limit, 0) <= 0:
             return Activity.IDLE  # its place would keep the key's holder from ending

@@ -10,6 +10,7 @@ from timeball.cluster.state.apply import reactions
 from timeball.cluster.state.apply.dead_letters import replay_dead
 from timeball.cluster.state.apply.durable import overdue
 from timeball.cluster.state.apply.durable.endings import child_of
+from timeball.cluster.state.apply.durable.tables import table_of
 from timeball.cluster.state.apply.jobs import cancel_job, create_accepted
 from timeball.cluster.state.apply.retention import RETENTION, delete_dead
 from timeball.cluster.state.indexes.workflows import step_event
@@ -81,12 +82,16 @@ def _end_unrun(
 
 def _release(store: Store, subgraph: Subgraph, place: int) -> None:
     index = store.workflows
+    holder = _dead_holder(store, subgraph, place)
     execution = _replayed(store, subgraph, place) if subgraph.jobs[place] else None
     if execution is None:
         new = subgraph.graph.steps[place].job
         if 0 < new.first_ms <= store.log_time_ms:  # its expiry counts from now, not from then
             new = replace(new, first_ms=0)
         execution = create_accepted(store, new)
+        if holder is not None and execution.state is ExecutionState.SCHEDULED:
+            table_of(store, execution)
+            store.durable.keys.add(execution)  # it goes first, as a replay would
         subgraph.jobs[place] = execution.job.id
         index.steps_by_job[execution.job.id] = (subgraph, place)
     index.set_step(subgraph, place, ACTIVE, None)
@@ -115,6 +120,16 @@ def _replayed(store: Store, subgraph: Subgraph, place: int) -> Execution | None:
     return None
 
 
+def _dead_holder(store: Store, subgraph: Subgraph, place: int) -> tuple[int, int] | None:
+    """Return the step's dead letter if it holds a concurrency key. It may have left memory."""
+    new = subgraph.graph.steps[place].job
+    if subgraph.jobs[place] and new.options is not None:
+        for holder in store.durable.keys.dead_holders_of(new.queue, new.options.concurrency_key):
+            if holder[0] == subgraph.jobs[place]:
+                return holder
+    return None
+
+
 def dead_letter(store: Store, job_id: int) -> Execution | None:
     """Return the execution of a step's job, ready to be changed, if it is dead."""
     job = store.jobs.get(job_id)
@@ -133,6 +148,9 @@ def _unlink(store: Store, subgraph: Subgraph, place: int, reason: str) -> None:
     """
     job_id = subgraph.jobs[place]
     if job_id:
+        holder = _dead_holder(store, subgraph, place)
+        if holder is not None and reason != RETENTION:
+            store.durable.keys.discard_dead(holder)
         execution = dead_letter(store, job_id)
         if execution is not None and reason == RETENTION:
             execution.job.state = JobState.CANCELLED

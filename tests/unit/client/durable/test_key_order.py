@@ -1,11 +1,20 @@
-"""With `hold_key` and a limit of one, the jobs of a concurrency key run in order."""
+"""With `hold_key`, the jobs of a concurrency key run in order."""
 
 from datetime import timedelta
 
 import pytest
 
 from support.old_states import upgraded
-from timeball.client import App, Every, NonRetryable, Retry, Snooze, Worker
+from timeball.client import (
+    App,
+    Debounce,
+    Every,
+    NonRetryable,
+    Retry,
+    Snooze,
+    Worker,
+    current_execution,
+)
 from timeball.client.messages import Hold
 from timeball.client.testing import VirtualCluster
 
@@ -35,12 +44,22 @@ async def events(numbers: list[int]) -> None:
         await event(number)
 
 
+@app.task(**ORDERED)
+async def calls_event(number: int) -> None:
+    await current_execution().call("event", event.step(number))
+
+
+@app.task(**ORDERED)
+async def has_steps(number: int) -> None:
+    await current_execution().sleep("sleep", SECOND)
+    await event(number)
+
+
 @pytest.fixture
 async def cluster():
     applied.clear()
     errors.clear()
     async with VirtualCluster() as cluster:
-        await cluster.client().update_queue(event.queue, max_concurrency_per_key=1)
         yield cluster
 
 
@@ -103,9 +122,67 @@ async def test_a_higher_priority_passes_only_jobs_that_have_not_started(cluster)
     assert await work(cluster) == [0, 2, 1]
 
 
-async def test_a_dead_letter_frees_its_key_and_its_replay_goes_last(cluster):
+async def test_a_dead_letter_keeps_its_key_and_its_replay_goes_first(cluster):
     errors[0] = NonRetryable("bad")
-    first, _ = await submit(cluster, event, event)
+    other = event.with_options(concurrency_key="other")
+    first, *_ = await submit(cluster, event, event.with_options(priority=4), other)
+    assert await work(cluster) == [2]
+    await event.with_options(priority=9).submit(cluster.client(), 3)
+    await cluster.client().replay([first.execution_id])
+    assert await work(cluster) == [2, 0, 3, 1]
+
+
+async def test_a_debounced_dead_letter_goes_before_the_submits_that_wait_for_its_key(cluster):
+    errors[0] = NonRetryable("bad")
+    debounced = event.with_options(debounce=Debounce("d", delay=SECOND))
+    (first,) = await submit(cluster, debounced)
+    await work(cluster)
+    await debounced.submit(cluster.client(), 1)
+    assert await work(cluster) == []
+    await cluster.client().replay([first.execution_id])
+    assert await work(cluster) == [0, 1]
+
+
+@pytest.mark.parametrize("overlap", ["skip", "buffer_all", "allow"])
+async def test_a_dead_run_stops_its_schedule_until_it_is_replayed(cluster, overlap):
+    client, errors[0] = cluster.client(), NonRetryable()
+    await submit(cluster, event.with_options(schedule=Every(5 * SECOND, overlap=overlap)))
+    assert await work(cluster) == []
+    (dead,) = [one.execution_id async for one in client.dead()]
+    await client.replay([dead])
+    assert len(await work(cluster)) > 1
+    runs = [one async for one in client.executions(state="succeeded")]
+    assert min(runs, key=lambda one: one.attempts[-1].token).execution_id == dead
+
+
+async def test_a_retried_parent_resumes_the_dead_child_that_borrows_its_key(cluster):
+    errors[0] = NonRetryable("bad")
+    first, _ = await submit(cluster, calls_event, event)
+    assert await work(cluster) == []
+    await cluster.client().replay([first.execution_id])
+    assert await work(cluster) == [0, 1]
+
+
+async def test_the_continuation_of_a_dead_letter_takes_over_its_key(cluster):
+    errors[0] = NonRetryable("bad")
+    first, _ = await submit(cluster, has_steps, event)
+    assert await work(cluster) == []
+    await cluster.client().continue_execution(first.execution_id)
+    assert await work(cluster) == [0, 1]
+
+
+async def test_adding_until_dead_leaves_an_idempotency_key_valid(cluster):
+    keyed = event.with_options(idempotency_key="once")
+    first = await keyed.submit(cluster.client(), 0)
+    repeat = await keyed.with_options(hold_key="until_dead").submit(cluster.client(), 0)
+    assert repeat.job_id == first.job_id
+
+
+async def test_until_dead_frees_the_key_and_the_replay_goes_last(cluster):
+    errors[0] = NonRetryable("bad")
+    first, _ = await submit(cluster, event.with_options(hold_key="until_dead"), event)
+    view = await cluster.client().job(first.job_id)
+    assert (view.hold_key, view.holds_until_dead) == (True, True)
     assert await work(cluster) == [1]
     await event.submit(cluster.client(), 2)
     await cluster.advance(seconds=1)
@@ -118,7 +195,7 @@ async def replay_beside_a_retry(cluster, overlap):
     client, errors[0] = cluster.client(), NonRetryable()
     schedule = Every(60 * SECOND, overlap=overlap, max_runs=2)
     job = await event.with_options(
-        schedule=schedule, retry=Retry(initial_delay=30 * SECOND)
+        hold_key="until_dead", schedule=schedule, retry=Retry(initial_delay=30 * SECOND)
     ).submit(client, 0)
     await cluster.advance(seconds=65)
     errors[0] = OSError()

@@ -333,14 +333,14 @@ def test_bad_declaration_raises_at_the_call(name, given, error, text):
         release(max_concurrency=1).queue(name, **given)
 
 
-def test_key_without_a_limit_is_logged_once_with_the_callers_line(caplog):
-    keyed = release().ingest.with_options(concurrency_key="tenant")
+def test_hold_without_a_key_is_logged_once_with_the_callers_line(caplog):
+    keyed = release().ingest.with_options(hold_key=True)
     with RecordingCluster():
         line = sys._getframe().f_lineno + 1
         keyed.enqueue()
         keyed.enqueue_many([(), ()])
     (warning,) = warnings(caplog)
-    assert warning.startswith(f"{__file__}:{line}: concurrency_key limits nothing")
+    assert warning.startswith(f"{__file__}:{line}: this job of queue")
     assert caplog.records[-1].lineno == line
 
 
@@ -355,10 +355,8 @@ def test_job_that_is_to_hold_a_key_but_has_none_is_logged(caplog):
     assert "has hold_key but no concurrency_key" in warning
 
 
-async def test_key_is_not_warned_of_if_a_limit_is_set_or_declared(cluster, caplog):
-    await cluster.api.update_queue("mail", max_concurrency_per_key=1)
+async def test_key_without_a_stated_limit_is_not_warned_of(cluster, caplog):
     await cluster.api.create(queue="mail", concurrency_key="tenant")
-    await release(max_concurrency_per_key=1).ingest.with_options(concurrency_key="t").aenqueue()
     assert warnings(caplog) == []
 
 

@@ -18,11 +18,9 @@ from support.workflows.state_driver import Driver
 from timeball.client import After, App, Debounce, Every, Idempotency, Limit, Retry
 from timeball.client.api.current import working_with
 from timeball.client.api.job_keywords import CreateKeywords
-from timeball.client.deploy_check.upgrade import upgrade_steps
 from timeball.client.messages import Batch, NewJob, NewStep, Reaction, TaskDeclarations
 from timeball.client.tasks.declarations import task_declarations
 from timeball.client.testing import ImmediateCluster, VirtualCluster
-from timeball.client.worker.hosting.discovery import Discovered
 from timeball.cluster.services.node import HOLD_S
 from timeball.cluster.state.schema.declarations import TaskDeclaration
 from timeball.cluster.state.schema.operations import DeclareTask, SetBudget
@@ -289,8 +287,6 @@ async def test_jobs_that_are_older_than_the_declaration_are_masked(note):
     for target in singles:
         assert CARD in str(await nodes.admin("GET", f"/v1/{target}", prefer="sensitive=shown"))
     assert len([one async for one in client.audit_log(action="revealArguments")]) == len(singles)
-    steps = await upgrade_steps(client, Discovered([]), [], forced=True)
-    assert [names for text, names in steps.items() if "sensitive" in text] == [["root"]]
 
 
 @virtual

@@ -15,7 +15,8 @@ FULL_CLAIM = 18
 async def test_large_payloads_are_spread_over_claims_in_order(world, limit):
     if limit is not None:
         await world.write(ConfigureQueue("q", -1, QueueChange(**{limit: 1_000})))
-    holds = await world.create(*[NewJob("q", LARGE, options=Options(concurrency_key="k"))] * 40)
+    options = Options(concurrency_key="k") if limit == "max_concurrency_per_key" else None
+    holds = await world.create(*[NewJob("q", LARGE, options=options)] * 40)
     claims = [await world.claim(n=500) for _ in range(3)]
     assert [len(leases) for leases in claims] == [FULL_CLAIM, FULL_CLAIM, 4]
     delivered = [lease.execution.job.id for leases in claims for lease in leases]

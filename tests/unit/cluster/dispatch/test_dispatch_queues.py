@@ -23,7 +23,7 @@ from timeball.cluster.state.schema.operations import (
     Success,
     UpdateJob,
 )
-from timeball.cluster.state.schema.settings import QueueChange, RateLimit
+from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, QueueChange, RateLimit
 
 OPTIONS = [
     *(None, Options("a"), Options("a"), Options("b"), Options("c")),
@@ -161,13 +161,13 @@ async def test_lowered_concurrency_limit_rejects_a_lease_in_flight_and_delivers_
     assert got(other) == holds[1:]
 
 
-async def test_removing_concurrency_limits_releases_all_blocked_jobs(world):
+async def test_lifting_concurrency_limits_releases_all_blocked_jobs(world):
     await configure(world, max_concurrency=1, max_concurrency_per_key=1)
     holds = [await keyed(world, "a") for _ in range(3)]
     tasks = [world.start_claim() for _ in range(3)]
     await world.settle()
     assert [got(task) for task in tasks] == [holds[:1], None, None]
-    await configure(world, max_concurrency=0, max_concurrency_per_key=0)
+    await configure(world, max_concurrency=0, max_concurrency_per_key=9)
     assert sorted(got(tasks[1]) + got(tasks[2])) == holds[1:]
 
 
@@ -253,12 +253,12 @@ async def test_blocked_job_whose_required_tags_change_does_not_hold_up_its_key(w
     assert hold_of(lease) == holds[1]
 
 
-async def test_jobs_run_without_a_key_limit_do_not_count_toward_a_later_limit(world):
+async def test_jobs_run_under_a_high_key_limit_do_not_count_toward_a_later_one(world):
     await configure(world, max_concurrency_per_key=1)
     for _ in range(4):
         await keyed(world, "a")
     (lease,) = await world.claim(n=9)
-    await configure(world, max_concurrency_per_key=0)
+    await configure(world, max_concurrency_per_key=9)
     for each in (lease, *await world.claim(n=9)):
         await world.succeed(each)
     await configure(world, max_concurrency_per_key=1)
@@ -286,12 +286,11 @@ async def test_each_entry_scans_a_bounded_number_of_key_blocked_jobs(world, clai
     assert max(after - before for before, after in itertools.pairwise(depths)) <= 50
 
 
-async def test_removing_the_key_limit_lets_one_claim_take_all_blocked_jobs_in_order(world):
+async def test_raising_the_key_limit_lets_one_claim_take_all_blocked_jobs_in_order(world):
     await configure(world, max_concurrency_per_key=1)
     holds = await world.create(*[NewJob("q", b"\xc0", options=Options("a"))] * 90)
     await world.claim(n=99)
-    await configure(world, max_concurrency_per_key=0)
-    assert world.dispatcher.held_back_by("q") == []
+    await configure(world, max_concurrency_per_key=99)
     assert [hold_of(one) for one in await world.claim(n=99)] == holds[1:]
 
 
@@ -353,7 +352,8 @@ async def test_rate_limit_bucket_survives_a_leader_change(world):
         ({"max_concurrency": 1}, 1),
         ({"rate_limit": RateLimit(1, 60_000, 1)}, 1),
         ({"max_concurrency_per_key": 1}, 1),
-        ({"max_concurrency": 3}, 2),
+        ({"max_concurrency": 3, "max_concurrency_per_key": 2}, 2),
+        ({}, 1),
     ],
 )
 async def test_lease_ahead_respects_queue_limits(world, change, expected):
@@ -415,15 +415,15 @@ class RandomWorkload:
             if name in reconfigured:
                 self.changed = True
                 self.buckets[name] = []
-            if configured is None or not new or name in reconfigured:
+            if not new or name in reconfigured:
                 continue
-            settings = configured.settings
+            settings = configured.settings if configured else DEFAULT_QUEUE_SETTINGS
             assert settings.state != "paused"
             assert len(held) <= (settings.max_concurrency or len(held))
             for one in new:
                 key = one.job.options.concurrency_key
                 of_key = sum(other.job.options.concurrency_key == key for other in held)
-                assert not key or of_key <= (settings.max_concurrency_per_key or of_key)
+                assert not key or of_key <= (settings.max_concurrency_per_key or 1)
             if settings.rate_limit is not None:
                 times = self.buckets.setdefault(name, [])
                 times += [state.log_time_ms] * len(new)
@@ -450,7 +450,7 @@ class RandomWorkload:
             ]
             assert len(due) == world.dispatcher.ready_depth(name)
             configured = state.configured.get(name)
-            settings = configured.settings if configured else None
+            settings = configured.settings if configured else DEFAULT_QUEUE_SETTINGS
             may = []
             for one in due:
                 held = [e for e in state.leased.values() if e.job.queue == name]
@@ -458,10 +458,10 @@ class RandomWorkload:
                 of_key = sum(other.job.options.concurrency_key == key for other in held)
                 if not any(tags.issuperset(one.job.options.requires) for tags in offers):
                     continue
-                if settings is None or (
+                if (
                     settings.state != "paused"
                     and not 0 < settings.max_concurrency <= len(held)
-                    and not (key and 0 < settings.max_concurrency_per_key <= of_key)
+                    and not (key and (settings.max_concurrency_per_key or 1) <= of_key)
                     and (settings.rate_limit is None or configured.meter.capacity(world.now_ms))
                 ):
                     may.append(one)
@@ -584,7 +584,6 @@ async def test_random_operations_never_exceed_queue_limits_or_lose_a_wakeup(worl
 
 
 async def test_a_new_leader_starts_no_ordered_job_before_it_has_loaded_the_earlier_ones(world):
-    await configure(world, max_concurrency_per_key=1)
     ordered = Options("a", hold_key=True)
     for _ in range(60):
         await world.job(options=ordered, delay_ms=20)
@@ -599,7 +598,6 @@ async def test_a_new_leader_starts_no_ordered_job_before_it_has_loaded_the_earli
 
 
 async def test_a_job_that_comes_due_is_not_leased_ahead_of_an_earlier_one(world):
-    await configure(world, max_concurrency_per_key=1)
     first = await world.job(options=Options("a", requires=("gpu",), hold_key=True))
     second = await world.job(options=Options("a", hold_key=True), delay_ms=100)
     claim, _spare = world.start_claim(), world.start_claim()

@@ -7,7 +7,6 @@ import pytest
 
 from support.archive.durable_runs import Run
 from support.raft_harness import virtual
-from support.workflows.durable_driver import identity
 from timeball.client import Cron
 from timeball.client.messages import NewStep
 from timeball.cluster.state.model.records import ExecutionState
@@ -127,9 +126,11 @@ def test_a_holder_keeps_its_key_from_others_until_it_ends(driver):
     driver.fail(holder, final=False)
     assert not driver.can_claim(other)
     driver.fail(holder)
-    assert driver.can_claim(other)
+    driver.check()
+    assert not driver.can_claim(other)
     driver.replay(holder)
-    driver.apply(op.Release([(*identity(other), other.token)]))
+    assert not driver.can_claim(other)
+    driver.complete(holder)
     assert driver.can_claim(other)
 
 

@@ -362,9 +362,9 @@ def limit_keys(driver, limit=1):
     driver.apply(op.ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=limit)))
 
 
-def replayed_with_the_overdraft(driver):
+def replayed_with_the_overdraft(driver, hold_key=True):
     limit_keys(driver)
-    options = Options(concurrency_key="k", hold_key=True)
+    options = Options(concurrency_key="k", hold_key=hold_key)
     replayed, holder = driver.submit(options=options), driver.submit(options=options)
     driver.fail(replayed)
     driver.lease(holder)
@@ -377,7 +377,7 @@ def replayed_with_the_overdraft(driver):
 
 
 def test_replay_with_the_overdraft_waits_for_the_holder_of_its_key(driver):
-    replayed, holder = replayed_with_the_overdraft(driver)
+    replayed, holder = replayed_with_the_overdraft(driver, "until_dead")
     assert status(holder) is CheckpointStatus.TIMED_OUT
     assert not driver.can_claim(replayed)
 

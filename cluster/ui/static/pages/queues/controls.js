@@ -109,7 +109,7 @@ function editDialog(queue) {
       ${queue.declared_by && html`<p>A changed limit overrides the declared one until you clear it. No deploy lifts it.</p>`}
       <div class="pair">
         ${field("Running at once", "max_concurrency", queue.max_concurrency, limit)}
-        ${field("Running per concurrency key", "max_concurrency_per_key", queue.max_concurrency_per_key, limit)}
+        ${field("Running per concurrency key", "max_concurrency_per_key", queue.max_concurrency_per_key, { ...limit, placeholder: "1" })}
       </div>
       ${rateFields(rate)}
       ${durationField("Keep history for (empty: the default)", "keep", queue.archive_keep_ms, { emptyUnitMs: DAY, api: "archive_keep_ms" })}`,

@@ -50,7 +50,7 @@ function optionsOf(job) {
     expires_after_ms,
     deadline_ms,
     cleanup_timeout_ms,
-    hold_key,
+    hold_key: job.holds_until_dead ? "until_dead" : hold_key,
     pin: job.pin,
     limits,
     retry,
