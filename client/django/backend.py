@@ -39,7 +39,8 @@ from timeball.client.messages import NAME_RULE, QUEUE_NAME, At, NewJob, Retry
 from timeball.client.messages.jobs import RESULT_ID, RESULT_TAG
 from timeball.client.messages.validation import suggestion
 from timeball.client.outbox.adapters import django as adapter
-from timeball.client.outbox.at_commit import cluster_id
+from timeball.client.outbox.adapters.django_commit import after_commit
+from timeball.client.outbox.at_commit import AtCommit, cluster_id, when_created
 from timeball.client.outbox.destination import django_writer
 from timeball.client.outbox.table import OutboxTable, StoredRow
 from timeball.client.outbox.waiting import COMMIT_PREFIX
@@ -197,8 +198,12 @@ class TimeballBackend(backends.BaseTaskBackend):
         )
         jobs.update(result, id=call.result_id or created.execution_id)
         notify = functools.partial(signals.task_enqueued.send, type(self), task_result=result)
-        if transactions.atomic:
-            adapter.after_commit(transactions.atomic, notify)
+        if isinstance(writer, AtCommit):  # its request may fail, and later actions still run
+            responses: list[object] = []
+            when_created(client, created.execution_id, lambda job, _: responses.append(job))
+            after_commit(transactions.atomic, lambda: responses and notify())
+        elif transactions.atomic:
+            after_commit(transactions.atomic, notify)
         else:
             notify()
         return result

@@ -214,10 +214,7 @@ def check_storable(given: str) -> None:
 def explain_failure_at_commit(error: TimeballError, what: str) -> None:
     """Say that the writes stay, which nobody expects of an error that leaves `atomic()`."""
     outcome = "may have failed" if isinstance(error, OutcomeUnknown) else "has failed"
-    error.add_note(
-        f"The transaction has committed, but {what} {outcome}. Django then drops the transaction's "
-        "later on_commit callbacks, and so its later jobs. With an outbox, none would be lost."
-    )
+    error.add_note(f"The transaction has committed, but {what} {outcome}.")
 
 
 async def cluster_id(client: Client, given: str) -> str:

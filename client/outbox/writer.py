@@ -183,7 +183,7 @@ class Writer(Forwarder):
         return JobsCreated([JobCreated("created", name, name) for name in names], 0)
 
     def _note_keys(self, name: str, body: bytes | msgspec.Raw) -> None:
-        if msgspec.msgpack.decode(body, type=_Keys) != _Keys():
+        if _has_keys(body):
             self.undecided.add(name)
 
     async def _write(self, rows: Sequence[table.NewRow]) -> list[str]:
@@ -259,6 +259,29 @@ class LateWriter(Writer):
         write = super()._write
         await self._after_commit(lambda: run_sync(write(rows)))
         return [ID_PREFIX + row.key for row in rows]
+
+
+class OrderedWriter(LateWriter):
+    """Writes rows with a key late, and others with `at_once`.
+
+    That is for a transaction which changes a job at its commit. A row that was relayed before a
+    cancel would find its key taken, or join the job that is about to be cancelled.
+    """
+
+    def __init__(self, connection: Borrowed, after_commit: AfterCommit, at_once: Writer) -> None:
+        super().__init__(connection, after_commit, at_once._key)
+        self._at_once = at_once
+
+    async def _write(self, rows: Sequence[table.NewRow]) -> list[str]:
+        if any(row.kind == "message" or _has_keys(row.body) for row in rows):
+            return await super()._write(rows)
+        names = await self._at_once._write(rows)
+        self._databases = self._at_once._databases
+        return names
+
+
+def _has_keys(body: bytes | msgspec.Raw) -> bool:
+    return msgspec.msgpack.decode(body, type=_Keys) != _Keys()
 
 
 def is_undecided(client: object, given: str) -> bool:

@@ -17,16 +17,17 @@ Two cases complicate a handle:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from datetime import datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, Self, SupportsIndex, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, SupportsIndex, cast, get_args, overload
 
 from msgspec.structs import asdict, astuple, force_setattr
 
 from timeball.client.api import facts
 from timeball.client.api.client import Client
 from timeball.client.api.read_ahead import ReadAhead
+from timeball.client.api.rescheduling import checked_time
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync
 from timeball.client.api.wait_reasons import REASON_TIMEOUT_MS, known_reason, with_reason
 from timeball.client.definitions.times import Duration, duration_ms
@@ -48,12 +49,14 @@ from timeball.client.outbox.destination import (
     COMMIT_PREFIX,
     PENDING,
     PROVISIONAL_PREFIXES,
+    HandleChanges,
     RowPending,
     RowRefused,
     Unsent,
     check_storable,
     is_undecided,
     reading_client,
+    refuse_wait_for_own_commit,
     wait_limit,
     when_created,
 )
@@ -71,6 +74,8 @@ JobState = Literal[
     "scheduled", "running", "retry", "suspended", "paused", "parked",
     "succeeded", "dead", "cancelled", "skipped",
 ]  # fmt: skip
+
+_UNFINISHED = frozenset(get_args(JobState)).difference(ENDED)
 
 Decode = Callable[[Any, ResultTypes | None], Any]
 """Converts a stored result to the task's return type."""
@@ -258,6 +263,7 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
             )
         if "read" not in vars(self):
             raise ValueError("this copy has no client: use task.result(client, execution_id)")
+        refuse_wait_for_own_commit(self, wait_ms)
         return vars(self)["read"](self.execution_id, wait_ms=wait_ms)
 
     async def _call(self, method: str, /, **options: Any) -> Any:
@@ -311,8 +317,24 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
                 return lease.progress
         return None
 
+    async def _is_in(self, states: Collection[str]) -> bool:
+        return await self._state(consistency="strong") in states
+
+    async def _change(
+        self, what: str, states: Collection[str], change: Callable[[], Awaitable[bool]]
+    ) -> bool:
+        """Make a change that needs one of these states: now, or when Django's `atomic()` ends."""
+        changes = HandleChanges(vars(self).get("client"), self)
+        if not await changes.must_wait(partial(self._is_in, states)):
+            return await change()
+        await changes.postpone(f"the {what} of job {self.execution_id}", change)
+        return True
+
     async def _cancel(self, force: bool) -> bool:
-        return await self._cancel_by_handle(self.id, force)
+        # The id is read late, because the job of an open transaction may have none yet.
+        return await self._change(
+            "cancel", _UNFINISHED, lambda: self._cancel_by_handle(self.id, force)
+        )
 
     @facts.changes(shown_as="cancel", one_deadline=False)
     async def _cancel_by_handle(self, _job_id: str, force: bool) -> bool:
@@ -334,6 +356,15 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
     async def _set_paused(self, method: str, **options: Any) -> bool:
         changed: PauseChanged = await self._call(method, **options)
         return changed.status != "finished"
+
+    async def _reschedule(self, run_at: datetime | None, delay: timedelta | None) -> bool:
+        checked_time(run_at, delay)  # while a transaction can still roll back
+        move = partial(self._move, "reschedule", run_at=run_at, delay=delay)
+        return await self._change("move", ("scheduled", "paused"), move)
+
+    async def _run_now(self) -> bool:
+        move = partial(self._move, "run_now")
+        return await self._change("move", ("scheduled", "retry", "suspended"), move)
 
     async def _move(self, method: str, **when: Any) -> bool:
         try:
@@ -365,7 +396,11 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
         return reading_client(found, app=None, blocking=isinstance(client, SyncClient)), found
 
     async def _send(self, **message: Any) -> MessageSent:
-        sent: MessageSent = await self._call("send_message", **message)
+        send = partial(self._call, "send_message")
+        changes = HandleChanges(vars(self).get("client"), self)
+        if await changes.must_wait(partial(self._is_in, _UNFINISHED)):
+            return await changes.postpone_message(self.execution_id, message, send)
+        sent: MessageSent = await send(**message)
         return sent
 
 
@@ -460,6 +495,9 @@ class SyncTaskJob[T](_BoundJob, SyncAsking, frozen=True):
     def cancel(self, *, force: bool = False) -> bool:
         """Cancel the job, and interrupt it if it is running. Return False if it had already ended.
 
+        Inside Django's `atomic()` it takes effect at the commit, as do `reschedule`, `run_now` and
+        `send_message`.
+
         Args:
             force: Skip or end the clean-up of a durable task.
 
@@ -474,14 +512,14 @@ class SyncTaskJob[T](_BoundJob, SyncAsking, frozen=True):
 
         Return False if it is running or has ended.
         """
-        return run_sync(self._move("reschedule", run_at=run_at, delay=delay))
+        return run_sync(self._reschedule(run_at, delay))
 
     def run_now(self) -> bool:
         """End the job's delay, snooze or wait for a retry; see `Client.run_now`.
 
         Return False if it is running or has ended.
         """
-        return run_sync(self._move("run_now"))
+        return run_sync(self._run_now())
 
     def retry(self) -> Replayed:
         """Give this dead job a fresh set of attempts. An API key needs the role `operate`.
@@ -610,11 +648,11 @@ class TaskJob[T](_BoundJob, Asking, frozen=True):
         self, *, run_at: datetime | None = None, delay: timedelta | None = None
     ) -> bool:
         """Like `SyncTaskJob.reschedule`."""
-        return await self._move("reschedule", run_at=run_at, delay=delay)
+        return await self._reschedule(run_at, delay)
 
     async def run_now(self) -> bool:
         """Like `SyncTaskJob.run_now`."""
-        return await self._move("run_now")
+        return await self._run_now()
 
     async def retry(self) -> Replayed:
         """Like `SyncTaskJob.retry`."""

@@ -103,11 +103,11 @@ class _Run:
         with facts.by_handle():
             return await invoke(self._client, method, self.id, **options)
 
-    async def _state(self) -> WorkflowState:
+    async def _state(self, **freshness: Any) -> WorkflowState:
         if self.workflow_id == _EMPTY_ID:
             return "succeeded"
         try:
-            summary: WorkflowSummary = await self._call("workflow", max_steps=0)
+            summary: WorkflowSummary = await self._call("workflow", max_steps=0, **freshness)
         # A run that was enqueued in a transaction is only an outbox row until a relay sends it.
         except RowPending:
             return "running"
@@ -124,7 +124,18 @@ class _Run:
             return None
         return {"done": sum(counts.get(each, 0) for each in ENDED), "total": sum(counts.values())}
 
+    async def _is_running(self) -> bool:
+        return await self._state(consistency="strong") == "running"
+
     async def _cancel(self, force: bool) -> bool:
+        changes = destination.HandleChanges(self._client, self)
+        if not await changes.must_wait(self._is_running):
+            return await self._cancel_now(force)
+        what = f"the cancel of workflow {self.workflow_id}"
+        await changes.postpone(what, partial(self._cancel_now, force))
+        return True
+
+    async def _cancel_now(self, force: bool) -> bool:
         try:
             return bool((await self._call("cancel_workflow", force=force)).status == "changed")
         except NotFound, RowRefused:  # a workflow in the archive can only be read
@@ -133,6 +144,10 @@ class _Run:
                 raise
             return False
 
+    def _result(self, wait_ms: Duration) -> Any:
+        destination.refuse_wait_for_own_commit(self, wait_ms)
+        return self._read(self.id, wait_ms=wait_ms)
+
     async def _retry(self) -> WorkflowChanged:
         changed: WorkflowChanged = await self._call("retry_workflow")
         if changed.status != "changed":
@@ -140,6 +155,17 @@ class _Run:
         return changed
 
     async def _send(self, step: str, **message: Any) -> MessageSent:
+        changes = destination.HandleChanges(self._client, self)
+        if not await changes.must_wait(partial(self._has_unfinished_job, step)):
+            return await self._send_now(step, **message)
+        recipient = await self._execution_of(step)
+        return await changes.postpone_message(recipient, message, partial(self._send_now, step))
+
+    async def _has_unfinished_job(self, step: str) -> bool:
+        found = (await self._call("workflow", step=step, consistency="strong")).steps.get(step)
+        return bool(found and found.execution_id and found.state not in ENDED)
+
+    async def _send_now(self, step: str, **message: Any) -> MessageSent:
         send = partial(invoke, self._client, "send_message", **message)
         find = partial(self._execution_of, step)
         # A durable task's replay must recognise this send, even if the step has another execution
@@ -170,7 +196,7 @@ class SyncWorkflowRun[T](_Run):
     def result(self, *, wait: timedelta | None = None, wait_ms: Duration | None = None) -> T:
         """Wait for at most `wait`, or without a limit. Raises as `Workflow.result` does."""
         with facts.by_handle():
-            value: T = self._read(self.id, wait_ms=destination.wait_limit(wait_ms, wait))
+            value: T = self._result(destination.wait_limit(wait_ms, wait))
         return value
 
     def cancel(self, *, force: bool = False) -> bool:
@@ -213,7 +239,7 @@ class WorkflowRun[T](_Run):
     async def result(self, *, wait: timedelta | None = None, wait_ms: Duration | None = None) -> T:
         """Like `SyncWorkflowRun.result`."""
         with facts.by_handle():
-            value: T = await self._read(self.id, wait_ms=destination.wait_limit(wait_ms, wait))
+            value: T = await self._result(destination.wait_limit(wait_ms, wait))
         return value
 
     async def cancel(self, *, force: bool = False) -> bool:

@@ -13,6 +13,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.transaction import TransactionManagementError
 
 from timeball.client.api.connection import resolve
+from timeball.client.outbox.adapters import django_commit
 from timeball.client.outbox.adapters.base import (
     Borrowed,
     Database,
@@ -189,24 +190,6 @@ def open_transactions() -> list[BaseDatabaseWrapper]:
     return list(filter(is_in_atomic, connections.all(initialized_only=True)))
 
 
-def after_commit(atomic: Sequence[BaseDatabaseWrapper], action: Callable[[], object]) -> None:
-    """Call `action` when the last of the transactions commits, and never if one rolls back."""
-    remaining = len(atomic)
-
-    def committed() -> None:
-        nonlocal remaining
-        remaining -= 1
-        if not remaining:
-            action()
-
-    for connection in atomic:
-        connection.on_commit(committed)
-        # Django drops a callback only with the savepoints of the enclosing blocks. A job must also
-        # go with one of `savepoint_create()`, as the rows beside it do.
-        callbacks: list[Any] = connection.run_on_commit
-        callbacks[-1] = (SavepointsSoFar(connection), *callbacks[-1][1:])
-
-
 def rollback_checks() -> list[Callable[[], bool]]:
     """Return, for each open `atomic()`, a function that says whether this point was rolled back."""
     # With autocommit off, Django reports no commit.
@@ -215,20 +198,8 @@ def rollback_checks() -> list[Callable[[], bool]]:
 
 def _rollback_check(connection: BaseDatabaseWrapper) -> Callable[[], bool]:
     committed: list[bool] = []
-    after_commit([connection], partial(committed.append, True))
-    callback = connection.run_on_commit[-1][1]
-    # Django reports no rollback, but drops the callback.
-    return lambda: not (committed or any(x[1] is callback for x in connection.run_on_commit))
-
-
-class SavepointsSoFar:
-    """Contains the id of every savepoint that a connection has made. Django numbers them."""
-
-    def __init__(self, connection: BaseDatabaseWrapper) -> None:
-        self._last: int = connection.savepoint_state
-
-    def __contains__(self, savepoint_id: str) -> bool:
-        return int(savepoint_id.rpartition("_x")[2]) <= self._last
+    is_waiting = django_commit.after_commit([connection], partial(committed.append, True))
+    return lambda: not (committed or is_waiting())
 
 
 class Transactions(NamedTuple):
@@ -244,16 +215,27 @@ class Transactions(NamedTuple):
         """Whether a row that is written now commits or rolls back with all of them."""
         return self.outbox is not None and all(each.alias == self.outbox for each in self.atomic)
 
-    def at_commit(self, action: Callable[[], object]) -> None:
-        """Call `action` once all have committed. Raises if Django might never say so."""
+    @property
+    def has_change(self) -> bool:
+        """Whether a change of an existing job waits for them."""
+        return django_commit.has_change(self.atomic)
+
+    def at_commit(self, action: Callable[[], object]) -> Callable[[], bool]:
+        """Like `django_commit.after_commit`. Raises if Django might never report the commit."""
         for connection in self.atomic:
             if not connection.commit_on_exit:
                 raise TransactionManagementError(
                     f"database {connection.alias!r} has autocommit off, so Timeball cannot tell "
-                    "when this atomic() block commits: enqueue after your commit(), outside the "
-                    "block, or give the database an outbox"
+                    "when this atomic() block commits: make the call after your commit(), outside "
+                    "the block. An enqueue may instead use an outbox"
                 )
-        after_commit(self.atomic, action)
+        return django_commit.after_commit(self.atomic, action)
+
+    def change_at_commit(self, action: Callable[[], object]) -> Callable[[], bool]:
+        """Like `at_commit`, for a change of an existing job."""
+        is_waiting = self.at_commit(action)
+        django_commit.note_change(self.atomic, is_waiting)
+        return is_waiting
 
 
 def transactions() -> Transactions:

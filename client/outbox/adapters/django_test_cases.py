@@ -6,11 +6,13 @@ are called.
 """
 
 import functools
+from collections.abc import Iterator
 from typing import Any
 
 from django.db.transaction import Atomic, get_connection
 
-from timeball.client.outbox.adapters.django import SavepointsSoFar, is_in_atomic
+from timeball.client.outbox.adapters.django import is_in_atomic
+from timeball.client.outbox.adapters.django_commit import Callback, call_all, is_own
 from timeball.client.transport import guards
 
 
@@ -32,16 +34,19 @@ def _send(connection: Any) -> None:
     # `is_in_atomic` ignores the blocks of the `TestCase`.
     if not connection.in_atomic_block or connection.needs_rollback or is_in_atomic(connection):
         return
+    call_all(_take_due(connection), lambda callback: callback[1]())
+
+
+def _take_due(connection: Any) -> Iterator[Callback]:
     # A callback may run a job inline, whose own `atomic()` changes the list.
     while entry := next(filter(_is_due, connection.run_on_commit), None):
         connection.run_on_commit.remove(entry)
-        entry[1]()
+        yield entry
 
 
-def _is_due(entry: tuple[Any, ...]) -> bool:
-    savepoints, callback, _ = entry
-    if isinstance(savepoints, SavepointsSoFar):  # `after_commit` has made it
+def _is_due(entry: Callback) -> bool:
+    if is_own(entry):
         return True
     # Timeball's other callbacks relay an outbox. Without a test cluster, its rows stay in the test.
-    is_relay = str(getattr(callback, "__module__", "")).startswith("timeball.client.")
+    is_relay = str(getattr(entry[1], "__module__", "")).startswith("timeball.client.")
     return is_relay and any(guard.has_cluster for guard in guards.ACTIVE)

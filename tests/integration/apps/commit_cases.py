@@ -51,9 +51,11 @@ from django.urls import path  # noqa: E402
 
 from timeball.client import (  # noqa: E402
     App,
+    Conflict,
     Cron,
     Debounce,
     InvalidRequest,
+    KeyReused,
     NotFound,
     Overloaded,
     TimeballError,
@@ -68,6 +70,7 @@ from timeball.client.testing import ImmediateCluster, RecordingCluster, SyncVirt
 app = App("shop")
 orders = Row.objects.filter(app_label="shop")
 DAILY = Cron("0 7 * * *", "UTC")
+HOUR = timedelta(hours=1)
 
 
 @app.task
@@ -101,6 +104,22 @@ def import_orders() -> None:
         run.add_steps(confirm.step("step"))
 
 
+@app.task
+def approval() -> list[str]:
+    return current_execution().sync.receive("decision", list[str])
+
+
+@app.task
+def decide(job_id: str) -> str:
+    """Each wait replays the task, which must neither send again nor find the recipient ended."""
+    run = current_execution().sync
+    with atomic():
+        approval.job(job_id).send_message("decision", ["yes"])
+    run.sleep("first", HOUR)
+    run.sleep("second", HOUR)
+    return "decided"
+
+
 @api.task
 def review(name):
     return orders.filter(model=name).exists()
@@ -131,6 +150,12 @@ def place(request):
     return HttpResponse(job.id)
 
 
+def withdraw(request):
+    was_open = confirm.job(request.GET["id"]).cancel()
+    transaction.set_rollback("fail" in request.GET)
+    return HttpResponse(str(was_open))
+
+
 @transaction.non_atomic_requests
 async def place_async(request):
     """Django has no async `atomic()`, so such a view enters one in the thread of its queries."""
@@ -145,7 +170,7 @@ async def place_async(request):
     return HttpResponse("" if "fail" in request.GET else await job.state())
 
 
-urlpatterns = [path("place", place), path("place-async", place_async)]
+urlpatterns = [path("place", place), path("place-async", place_async), path("withdraw", withdraw)]
 
 ENQUEUES = {
     "enqueue": confirm.enqueue,
@@ -162,6 +187,19 @@ ENQUEUES = {
 
 def names(cluster):
     return [job.args["name"] for job in cluster.enqueued()]
+
+
+def fail():
+    raise ZeroDivisionError
+
+
+def reuse_key():
+    confirm.with_options(idempotency_key="taken").enqueue("another")
+
+
+def take_key(cluster):
+    confirm.with_options(idempotency_key="taken").enqueue("first")
+    cluster.clear()
 
 
 class Case(unittest.TestCase):
@@ -379,8 +417,187 @@ class Committing(Case):
         assert len(seen) == 3
 
 
+class FailingAtTheCommit(Case):
+    def test_every_job_is_tried_whatever_fails_before_or_after_it(self):
+        faults = {KeyReused: reuse_key, ZeroDivisionError: lambda: transaction.on_commit(fail)}
+        for kind in ENQUEUES.keys() - {"on_commit"}:
+            for error, fault in faults.items():
+                with self.subTest(kind, error=error), RecordingCluster() as cluster:
+                    take_key(cluster)
+                    with self.assertRaises(error), atomic():
+                        fault()
+                        ENQUEUES[kind]("ann")
+                        with rolled_back():
+                            ENQUEUES[kind]("lost")
+                        fault()
+                        ENQUEUES[kind]("bob")
+                        confirm.put_schedule("daily", DAILY, "daily")
+                        fault()
+                    assert names(cluster)[:2] == ["ann", "bob"]
+                    assert confirm.get_schedule("daily") is not None
+
+    def test_only_a_callback_of_the_application_drops_its_later_ones_as_in_django(self):
+        called = []
+        with RecordingCluster() as cluster:
+            take_key(cluster)
+            with self.assertRaises(KeyReused) as caught, self.assertLogs("django.db"), atomic():
+                reuse_key()
+                transaction.on_commit(fail, robust=True)
+                transaction.on_commit(lambda: called.append(names(cluster)))
+                confirm.enqueue("ann")
+                transaction.on_commit(lambda: called.append(names(cluster)))
+                transaction.on_commit(fail)
+                transaction.on_commit(lambda: called.append("dropped"))
+            assert called == [[], ["ann"]]
+            assert "ZeroDivisionError" in caught.exception.__notes__[-1]
+            with atomic():
+                transaction.on_commit(called.clear)
+            assert (called, names(cluster)) == ([], ["ann"])
+
+    def test_job_of_several_databases_outlasts_a_failure_on_each(self):
+        with RecordingCluster() as cluster:
+            with self.assertRaises(ZeroDivisionError), atomic():
+                transaction.on_commit(fail)
+                with self.assertRaises(ZeroDivisionError), atomic("other"):
+                    transaction.on_commit(fail, using="other")
+                    confirm.enqueue("kept")
+            with self.assertRaises(ZeroDivisionError), atomic(), atomic("other"):
+                transaction.on_commit(fail, using="other")  # which rolls the outer block back
+                confirm.enqueue("lost")
+            assert names(cluster) == ["kept"]
+
+    def test_django_announces_only_the_tasks_that_have_got_a_job(self):
+        announced = []
+
+        def note(task_result, **_):
+            announced.append(task_result.args)
+
+        api.signals.task_enqueued.connect(note)
+        self.addCleanup(api.signals.task_enqueued.disconnect, note)
+        with RecordingCluster() as cluster:
+            cluster.client().update_queue("default", max_pending=1)
+            with self.assertRaises(Overloaded), atomic():
+                review.enqueue("ann")
+                review.enqueue("bob")
+        assert announced == [["ann"]]
+
+
+class ChangingByHandle(Case):
+    def test_change_waits_for_the_commit_and_a_rollback_drops_it(self):
+        later = confirm.with_options(delay=HOUR)
+        changes = {
+            "cancel": lambda job: job.cancel(),
+            "run_now": lambda job: job.run_now(),
+            "reschedule": lambda job: job.reschedule(delay=2 * HOUR),
+        }
+
+        for kind, change in changes.items():
+
+            async def change_async(job, change=change):
+                return await change(await confirm.ajob(job.id))
+
+            for form in (change, async_to_sync(change_async)):
+                with self.subTest(kind, form=form), RecordingCluster() as cluster:
+                    job = later.enqueue("ann")
+
+                    def seen(job=job, client=cluster.client()):  # noqa: B008
+                        execution = client.execution(job.id)
+                        return execution.state, execution.due_at
+
+                    before = seen()
+                    with rolled_back():
+                        assert form(job) is True
+                    with atomic(), rolled_back("other"):
+                        form(job)
+                    with self.assertRaises(ZeroDivisionError), atomic():
+                        transaction.on_commit(fail)
+                        assert form(job) is True
+                        assert seen() == before
+                    assert seen() != before
+
+    def test_booking_keeps_one_reminder_whatever_becomes_of_its_move(self):
+        remind = confirm.with_options(delay=HOUR, idempotency_key="booking")
+        with RecordingCluster():
+            old = remind.enqueue("monday")
+            with rolled_back():
+                old.cancel()
+                remind.enqueue("tuesday")
+            assert old.state() == "scheduled"
+            with atomic():
+                old.cancel()
+                new = remind.enqueue("tuesday")
+            assert (old.state(), new.state()) == ("cancelled", "scheduled")
+
+    def test_cancel_under_atomic_requests_says_whether_there_was_something_to_cancel(self):
+        with RecordingCluster():
+            url = f"/withdraw?id={confirm.enqueue('ann').id}"
+            answers = [test.Client().get(each).text for each in (f"{url}&fail", url, url)]
+        assert answers == ["True", "True", "False"]
+
+    def test_job_of_the_same_transaction_can_be_cancelled(self):
+        with RecordingCluster():
+            with atomic():
+                handles = [ENQUEUES[kind]("ann") for kind in ("enqueue", "keyed", "workflow")]
+                assert all(each.cancel() for each in handles)
+            assert [each.state() for each in handles] == 3 * ["cancelled"]
+
+    def test_workflow_is_cancelled_at_the_commit(self):
+        with RecordingCluster():
+            run = flow("ann").enqueue()
+            with rolled_back():
+                assert run.cancel()
+            with atomic():
+                assert run.cancel()
+                assert run.state() == "running"
+            with atomic():
+                assert (run.state(), run.cancel()) == ("cancelled", False)
+
+    def test_message_is_sent_at_the_commit_as_it_was_at_the_call(self):
+        with SyncVirtualCluster(tasks=app, patience_s=100):
+            job = approval.enqueue()
+            run = Workflow(approval.step()).enqueue()
+            for handle, options in [(job, {}), (run, {"step": approval.name})]:
+                with rolled_back():
+                    handle.send_message("decision", ["lost"], **options)
+                with atomic():
+                    self.assertRaises(
+                        InvalidRequest, handle.send_message, "decision", app, **options
+                    )
+                    handle.send_message("decision", value := ["kept"], **options)
+                    value.clear()
+                    self.assertRaisesRegex(RuntimeError, "after atomic", handle.result)
+                assert handle.result() == ["kept"]
+                with atomic():
+                    self.assertRaises(Conflict, handle.send_message, "decision", [], **options)
+
+    def test_replay_does_not_repeat_a_message(self):
+        with SyncVirtualCluster(tasks=app, patience_s=10_000):
+            job = approval.enqueue()
+            assert (decide.enqueue(job.id).result(), job.result()) == ("decided", ["yes"])
+
+    def test_invalid_time_raises_at_the_call_and_a_client_does_not_wait(self):
+        with RecordingCluster():
+            job = confirm.enqueue("ann")
+            with rolled_back():
+                self.assertRaises(TypeError, job.reschedule)
+                current_sync_client().cancel(job.id)
+            assert job.state() == "cancelled"
+
+
 class InTestCase(test.TestCase):
     databases = "__all__"
+
+    def test_every_job_is_tried_and_a_cancel_follows_the_block(self):
+        with RecordingCluster() as cluster:
+            job = confirm.enqueue("old")
+            take_key(cluster)
+            with rolled_back():
+                job.cancel()
+            with self.assertRaises(KeyReused), atomic():
+                reuse_key()
+                assert job.cancel()
+                confirm.enqueue("ann")
+            assert (names(cluster), job.state()) == (["ann"], "cancelled")
 
     def test_job_appears_when_the_outermost_block_of_the_application_ends(self):
         with ImmediateCluster() as cluster:

@@ -32,4 +32,4 @@ def test_django_project_enqueues_through_its_outboxes(shared_cluster, database, 
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "Ran 3 tests" in done.stderr
+    assert "Ran 4 tests" in done.stderr

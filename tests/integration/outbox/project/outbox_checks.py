@@ -23,6 +23,7 @@ from outbox_tasks import double, triple  # noqa: E402
 
 from timeball.client import NotCommitted, current_sync_client, use_client  # noqa: E402
 from timeball.client.django.outbox import outboxes  # noqa: E402
+from timeball.client.django.outbox.models import Row  # noqa: E402
 from timeball.client.testing import SyncVirtualCluster  # noqa: E402
 
 WORK = ("-m", "django", "timeball_worker", "outbox_tasks")
@@ -93,6 +94,25 @@ class OtherDatabase(unittest.TestCase):
                 with cluster.unreachable(), transaction.atomic(outer), transaction.atomic(inner):
                     enqueue(3)
                 self.assertEqual(len(jobs()), 1)
+
+
+class Cancelling(unittest.TestCase):
+    def test_keyed_job_follows_the_cancel_that_frees_its_key_and_others_stay_in_the_outbox(self):
+        keyed = double.with_options(idempotency_key="booking")
+        for enqueue in (keyed.enqueue, async_to_sync(keyed.aenqueue)):
+            with SyncVirtualCluster() as cluster, use_client(cluster.client()):
+                old = keyed.enqueue(1)
+                for rolls_back in (True, False):
+                    self.assertEqual(old.state(), "scheduled")
+                    with transaction.atomic():
+                        double.enqueue(0)  # its row is relayed first, with all others
+                        self.assertTrue(old.cancel())
+                        rows = Row.objects.count()
+                        new, plain = enqueue(1), double.enqueue(2)
+                        self.assertEqual(Row.objects.count(), rows + 1)
+                        transaction.set_rollback(rolls_back)
+                states = [double.job(job.id).state() for job in (old, new, plain)]
+                self.assertEqual(states, ["cancelled", "scheduled", "scheduled"])
 
 
 class InTestCase(test.TestCase):

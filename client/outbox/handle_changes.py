@@ -1,0 +1,87 @@
+"""Makes a handle's cancel, move or message wait until Django's `atomic()` commits.
+
+The handle reads its job's state at the call, which gives the result. A call that can change nothing
+in that state is made at once, so that the cluster gives the result or the error.
+"""
+
+import copy
+import sys
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+from timeball.client.api.client import Client
+from timeball.client.api.sync_client import run_sync
+from timeball.client.definitions.times import duration_ms
+from timeball.client.errors import TimeballError
+from timeball.client.messages import Duration, MessageSent
+from timeball.client.outbox.at_commit import explain_failure_at_commit
+from timeball.client.outbox.errors import NotCommitted
+from timeball.client.values.value_types import encode_message
+
+Change = Callable[[], Awaitable[Any]]
+
+
+class HandleChanges:
+    """The changes of one handle, whose client is `client`."""
+
+    def __init__(self, client: object, handle: object) -> None:
+        self._is_async = isinstance(client, Client)
+        self._kept = vars(handle)
+        self._transactions: Any = None
+
+    async def must_wait(self, is_changeable: Callable[[], Awaitable[bool]]) -> bool:
+        """Return whether the caller is inside `atomic()`, and its change would have an effect."""
+        if "django.db" not in sys.modules:  # see `destination`
+            return False
+        from timeball.client.outbox.adapters import django as adapter
+
+        if self._is_async:
+            self._transactions = await adapter.transactions_async()
+        else:
+            self._transactions = adapter.transactions()
+        try:
+            return bool(self._transactions.atomic) and await is_changeable()
+        except NotCommitted:  # the job's own enqueue waits for the commit, and comes first
+            return True
+
+    async def postpone(self, what: str, change: Change) -> None:
+        """Make a change at the commit. Call it only if it `must_wait`."""
+        from asgiref.sync import async_to_sync, sync_to_async
+
+        async def explained() -> None:
+            try:
+                await change()
+            except TimeballError as error:
+                explain_failure_at_commit(error, what)
+                raise
+
+        at_commit = self._transactions.change_at_commit
+        if self._is_async:
+            # Django commits in the thread of its queries, where no event loop runs.
+            is_waiting = await sync_to_async(at_commit)(lambda: async_to_sync(explained)())
+        else:
+            is_waiting = at_commit(lambda: run_sync(explained()))
+        self._kept["has_change"] = is_waiting
+
+    async def postpone_message(
+        self, recipient: str, message: Mapping[str, Any], send: Callable[..., Awaitable[Any]]
+    ) -> MessageSent:
+        """Like `postpone`. `send` takes the keywords in `message`."""
+        encode_message(message["value"], message["value_type"])  # it raises before the commit
+        kept = {**message, "value": copy.deepcopy(message["value"])}
+        await self.postpone(f"the message {message['name']!r}", lambda: send(**kept))
+        message_id = message["message_id"] or ""
+        return MessageSent(
+            execution_id=recipient, message_id=message_id, duplicate=False, applied_index=0
+        )
+
+
+def refuse_wait_for_own_commit(handle: object, wait_ms: Duration) -> None:
+    """Raise RuntimeError for a wait whose job may need a change that comes only after it."""
+    has_change = vars(handle).get("has_change")
+    if has_change is not None and has_change() and duration_ms(wait_ms, "wait_ms"):
+        raise RuntimeError(
+            "this handle's cancel, move or message takes effect only when the transaction commits, "
+            "so wait for the result after atomic(). To act at once, call the method of "
+            "current_sync_client() or current_client() with the handle's id"
+        )
