@@ -27,6 +27,9 @@ TRACE_HEADERS = frozenset({"traceparent", "tracestate", "baggage", *SENTRY_HEADE
 APP_HEADER = "timeball-app"
 """Names the app that enqueues the job. The node moves it from the payload to the job's options."""
 
+ZONES_HEADER = "timeball-zones"
+"""The time zones within each argument, as JSON. No stored hash may depend on it."""
+
 _PREFIX = "timeball-"
 _NAME = re.compile(r"[A-Za-z0-9_.:-]{1,64}")
 _CALL_KEYS = frozenset({"task", "headers", "types"})
@@ -106,7 +109,8 @@ def has_context(payload: object) -> bool:
     if not isinstance(payload, TaskCall):
         return False
     # The app counts too, because early releases have stored it in the payload, or not at all.
-    return APP_HEADER in payload.headers or any(map(is_passed_on, payload.headers))
+    # So do the zones, which releases up to 0.25 have not sent.
+    return any(name in (APP_HEADER, ZONES_HEADER) or is_passed_on(name) for name in payload.headers)
 
 
 def ignoring_headers[Job: NewJob](job: Job) -> Job:

@@ -60,7 +60,7 @@ class OutgoingJob:
         if self._arguments is not None:
             return MappingProxyType(self._arguments)
         call = self.options.payload
-        return MappingProxyType(self.task.arguments(copy.deepcopy(call.args), call.types))
+        return MappingProxyType(self.task.arguments(copy.deepcopy(call.args), call.hints))
 
 
 class OutgoingCall(NamedTuple):

@@ -84,6 +84,10 @@ class ResultTypes(Answer, frozen=True, omit_defaults=True):
     """Identifies another annotation that does restore it, if there is one."""
     utc_offsets: Sequence[int] = ()
     """Of each timestamp in the value, in order and in seconds."""
+    zones: dict[str, list[str]] = msgspec.field(default_factory=dict)
+    """By UTC offset, the time zone of the value's datetimes, or else that of each in order."""
+    classes: Any = ""
+    """The classes of the records in a message that is a list or a map."""
 
 
 def split_result(reported: Any) -> tuple[Any, ResultTypes | None]:

@@ -190,7 +190,7 @@ class BatchTask[T, R](Task[[T], R]):
         if envelope.ending is not None:
             return await reaction_arguments(self, envelope, job, blocking=blocking)
         if INPUTS not in envelope.args or job.step is None:
-            return self._parameters.decode(envelope.args, envelope.types)
+            return self._parameters.decode(envelope.args, envelope.hints)
         parents = await read_parents(job, blocking=blocking)
         return decode_with_parents(self._parameters, envelope, copy.deepcopy(parents))
 

@@ -201,7 +201,7 @@ def _decoded(parameters: Parameters, call: Envelope) -> dict[str, Any]:
     args = dict(parameters.defaults)
     for name, value in call.args.items():
         if name != INPUTS:
-            hints = [hint for hint in call.types if hint[1:2] == [name]]
+            hints = [hint for hint in call.hints if hint[1:2] == [name]]
             others = frozenset(parameters.signature.parameters) - {name}
             try:
                 args |= parameters.decode({name: copy_plain(value)}, hints, others)

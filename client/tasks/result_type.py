@@ -45,6 +45,7 @@ from timeball.client.values.value_types import (
     decode_result,
     type_of,
 )
+from timeball.client.values.zones import zones_in
 
 _defined: weakref.WeakValueDictionary[int, ResultType] = weakref.WeakValueDictionary()
 """Those of all tasks, in order of definition. It is weak, so that it keeps no task alive."""
@@ -82,7 +83,7 @@ class ResultType:
             each = reference()
             if each is not None and each.task == task:
                 with suppress(TypeError):
-                    if each.type.key == key:
+                    if key in each.type.keys:
                         return each.type
         return None
 
@@ -133,6 +134,8 @@ class ResultType:
                 types = self._allow_misfit(result, plain, kind, types)
             if has_timestamps:
                 types = _with_utc_offsets(types, result, kind, other_keys)
+            with suppress(Exception):  # a codec is the user's code, and the work is done
+                types = msgspec.structs.replace(types, zones=zones_in(result))
         # Most results need no types, and stay bare for readers in any language. One that happens to
         # look like a value with types is wrapped anyway, or its reader would unwrap it.
         if types == ResultTypes() and split_result(plain)[1] is None:

@@ -50,7 +50,7 @@ class _Schedule:
         # The mask would not fit an annotation such as `int`, so those arguments are not decoded.
         decoded: dict[str, Any] = self._task._parameters.decode(
             {name: value for name, value in call.args.items() if name not in masked},
-            [hint for hint in call.types if hint[1] not in masked],
+            [hint for hint in call.hints if hint[1] not in masked],
             frozenset(masked),
         )
         return {name: decoded.get(name, value) for name, value in call.args.items()}

@@ -24,6 +24,7 @@ from timeball.client.tasks.result_type import ResultType
 from timeball.client.values.unchecked import UNCHECKED
 from timeball.client.values.utc_offsets import with_offsets
 from timeball.client.values.value_types import ANY, ValueType, decode_result, decodes_alike
+from timeball.client.values.zones import zone_hints, zones_in
 from timeball.client.workflows.steps import INPUTS, Output, select, take_outputs
 
 OUTPUTS = "timeball-outputs"
@@ -77,7 +78,7 @@ def describe_outputs(parameters: Parameters, outputs: Mapping[str, Any]) -> dict
         with suppress(TypeError):  # a return annotation that cannot be evaluated says nothing
             # With `check_result=False`, a result need not match the parent's annotation.
             if all(kind.is_checked for kind, _ in groups) and not all(
-                wanted is not None and decodes_alike(kind.type.kind, wanted) for kind, _ in groups
+                wanted is not None and decodes_alike(kind.type, wanted) for kind, _ in groups
             ):
                 described[name] = [
                     (count, kind.task, "" if kind.type.is_json else kind.type.key)
@@ -95,7 +96,7 @@ def decode_with_parents(
     if such a None is what the task does not accept.
     """
     args = dict(envelope.args)
-    hints = list(envelope.types)
+    hints = list(envelope.hints)
     try:
         selected = select(args.pop(INPUTS), parents)
         described = msgspec.json.decode(envelope.headers.get(OUTPUTS, "{}"), type=_Described)
@@ -148,6 +149,7 @@ class _Argument:
                 at: TypeHint = [self._name, index] if self._is_list else [self._name]
                 # A result's hints start at the result, so their paths need this argument's name.
                 hints += [[*hint[:1], *at, *hint[2:]] for hint in types.hints]
+                hints += zone_hints(types.zones, *at)
                 results[index] = with_offsets(parent.result, types.utc_offsets)
         return results if self._is_list else results[0], hints
 
@@ -171,7 +173,7 @@ class _Argument:
             raise InvalidArguments(str(error)) from None
         if self._is_list:  # the annotation chooses the container
             hints = [hint for hint in hints if len(hint) > 2 or hint[0] == UNCHECKED]
-        return plain[self._name], hints
+        return plain[self._name], hints + zone_hints(zones_in(value), self._name)
 
     def _returned_by(self, task: str, key: str) -> ValueType:
         if (kind := ResultType.find(task, key) if key else ANY) is None:
@@ -196,7 +198,7 @@ class _Argument:
     def _actual_type(self, parent: ParentResult, types: ResultTypes) -> ValueType:
         """Return the parameter's type if it restores what the parent's annotation does not."""
         kind = self._wanted
-        if kind is None or kind.key != types.actual_type:
+        if kind is None or types.actual_type not in kind.keys:
             raise NonRetryable(
                 f"{self._field}: the result of step {parent.step!r} was not stored as it was "
                 f"returned ({types.altered})"

@@ -10,7 +10,7 @@ from collections import abc
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import Annotated, Any, Final, NotRequired, Required, get_args, get_origin
+from typing import Annotated, Any, Final, NotRequired, Required, Union, get_args, get_origin
 
 import msgspec
 
@@ -435,7 +435,7 @@ def _outer(kind: Any) -> Iterator[Any]:
 
 
 def _is_choice(cls: Any) -> bool:
-    containers = (*_COLLECTIONS, *MAPPINGS, Annotated)
+    containers = (*_COLLECTIONS, *MAPPINGS, Annotated, Union)
     return isinstance(cls, type) and cls not in containers and not is_typed_dict(cls)
 
 

@@ -15,7 +15,7 @@ import base64
 import copy
 import functools
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -30,7 +30,7 @@ import msgspec
 from timeball.client.definitions.times import encode_time, standard_class
 from timeball.client.messages import SMALL_VALUE_BYTES, TYPES_KEY, split_result
 from timeball.client.values import codecs, numpy_values, pydantic_models, surrogates
-from timeball.client.values.annotations import attributes_of
+from timeball.client.values.annotations import attributes_of, field_names
 from timeball.client.values.codecs import Codec
 from timeball.client.values.equality import is_cache, is_equal, own_verdict
 from timeball.client.values.pydantic_models import TAG
@@ -39,11 +39,12 @@ from timeball.client.values.rewriting import (
     INSIDE,
     Altered,
     Place,
+    replace_part,
     rewrite,
-    set_field,
     unannotated_part,
 )
 from timeball.client.values.simple import is_unicode
+from timeball.client.values.zones import ZONES_HINT, UnknownZone, Zones, with_zones
 
 TypeHint = list[str | int]
 
@@ -57,7 +58,7 @@ _SCALARS: dict[str, type] = {
     for kind in (bytes, bytearray, *_TIMES, UUID, Decimal, ZoneInfo, type(Path()), PurePosixPath)
 }
 _NATIVE = (bytes, bytearray, memoryview, *_TIMES, UUID, Decimal)
-_CHOICE = "as:"
+CHOICE = "as:"
 """Begins a hint that names a member of a union, where another member would fit too."""
 _AS_BASE = "base"
 """Marks, only within `find_hints`, a value that would arrive as its base class."""
@@ -393,8 +394,8 @@ def _compare(
         kind = standard_class(kind)
     if kind is not type(decoded) and choices.get(kind.__name__) == kind:
         with suppress(ValueError, TypeError):
-            decoded = _retyped(decoded, _CHOICE + kind.__name__, choices)
-            hints.append([_CHOICE + kind.__name__, *path])
+            decoded = retyped(decoded, CHOICE + kind.__name__, choices)
+            hints.append([CHOICE + kind.__name__, *path])
     if kind is not type(decoded) and _is_read_otherwise(kind):
         hints.append([_AS_BASE, *path])
     if isinstance(sent, dict) and isinstance(decoded, dict):
@@ -418,7 +419,7 @@ def _compare(
             for name, base in _CONTAINERS.items():
                 if isinstance(sent, base) and not isinstance(decoded, base):
                     hints.append([name, *path])
-    elif kind is type(decoded) and (names := _field_names(kind)) is not None:
+    elif kind is type(decoded) and (names := field_names(kind)) is not None:
         for name in names:
             # A private field with `compare=False` is a cache, which may differ after decoding.
             if name[0] != "_" or not is_cache(kind, name):
@@ -428,7 +429,7 @@ def _compare(
         candidates = _hints_for(sent, kind) if isinstance(decoded, str) else ()
         for name in candidates:
             try:
-                if is_equal(sent, _retyped(decoded, name, choices), have_equal_parts):
+                if is_equal(sent, retyped(decoded, name, choices), have_equal_parts):
                     hints.append([name, *path])
                     return
             except ValueError:  # a validator has changed it
@@ -506,7 +507,7 @@ def _compare_coded(
     faults = []
     for name in names:
         try:
-            if _is_restored(codec, sent, restored := _retyped(decoded, name, choices)):
+            if _is_restored(codec, sent, restored := retyped(decoded, name, choices)):
                 hints.append([name, *path])
                 return
             faults.append(
@@ -538,7 +539,7 @@ def _compare_scalar(
             decoded = numpy_values.item_of(decoded)
         _compare(item, decoded, path, hints, choices)
     elif isinstance(decoded, dict):
-        hints.append([_CHOICE + _NUMPY_SCALAR, *path])
+        hints.append([CHOICE + _NUMPY_SCALAR, *path])
     elif not numpy_values.are_equal(sent, decoded):
         raise _different(sent, decoded, path)
 
@@ -550,13 +551,6 @@ def _is_same(sent: Any, decoded: Any) -> bool:
     if (verdict := own_verdict(sent, decoded)) is not None:
         return verdict
     return have_equal_parts(sent, decoded)
-
-
-def _names_of_fields(kind: Any) -> Sequence[str] | None:
-    return list(kind.model_fields) if pydantic_models.is_model_class(kind) else attributes_of(kind)
-
-
-_field_names: Callable[[Any], Sequence[str] | None] = functools.lru_cache(1_024)(_names_of_fields)
 
 
 def have_equal_parts(sent: Any, decoded: Any) -> bool:
@@ -578,36 +572,23 @@ def apply_hints(
         if hint and str(hint[0]).startswith((CODEC_HINT, _FIELDS)):
             codecs.named(str(hint[0]).partition(":")[2])  # its error says what to do
         try:
-            _restore(values, hint[1:], str(hint[0]), choices.get(str(hint[1]), {}))
+            own = choices.get(str(hint[1]), {})
+            replace_part(
+                values, hint[1:], functools.partial(retyped, name=str(hint[0]), choices=own)
+            )
+        except UnknownZone:
+            raise
         except LookupError, TypeError, ValueError, AttributeError:
             raise ValueError(f"the type hint {hint} does not match the value") from None
 
 
-def _restore(value: Any, path: Sequence[Any], name: str, choices: Mapping[str, type]) -> Any:
-    """Give the part of a decoded value at `path` the type `name`; return the value."""
-    if not path:
-        return _retyped(value, name, choices)
-    step = path[0]
-    rest = path[1:]
-    if isinstance(value, tuple):
-        items = _restore(list(value), path, name, choices)
-        return getattr(value, "_make", tuple)(items)
-    if isinstance(value, dict | list):
-        # A path names a key that is no string by its position, because a hint holds only JSON.
-        key = list(value)[step] if isinstance(value, dict) and isinstance(step, int) else step
-        value[key] = _restore(value[key], rest, name, choices)
-    elif step not in (_field_names(type(value)) or ()):  # a stored hint may reach only fields
-        raise LookupError(step)
-    else:
-        set_field(value, step, _restore(getattr(value, step), rest, name, choices))
-    return value
-
-
-def _retyped(value: Any, name: str, choices: Mapping[str, type]) -> Any:
+def retyped(value: Any, name: str, choices: Mapping[str, type]) -> Any:
+    """Return a decoded value with the type that a hint names."""
     if name in _SCALARS:
         return convert(value, _SCALARS[name])
     if name in _CONTAINERS:
-        return _CONTAINERS[name](value)
+        # The reader's annotation may have made a named tuple of it.
+        return value if isinstance(value, _CONTAINERS[name]) else _CONTAINERS[name](value)
     prefix, _, rest = name.partition(":")
     if f"{prefix}:" in (CODEC_HINT, _FIELDS):
         codec = codecs.named(rest)
@@ -620,14 +601,16 @@ def _retyped(value: Any, name: str, choices: Mapping[str, type]) -> Any:
         return value.astype(rest)
     if name.startswith(surrogates.HINT):
         return surrogates.restored(value, name)
+    if name.startswith(ZONES_HINT):
+        return with_zones(value, msgspec.json.decode(rest, type=Zones))
     if name in _BYTES_AS:
         return _BYTES_AS[name](value)
-    if name == _CHOICE + _NUMPY_SCALAR:
+    if name == CHOICE + _NUMPY_SCALAR:
         return decode_with(codecs.named("numpy:ndarray"), value)[()]
-    if name == _CHOICE + "str" and type(value) is str:
+    if name == CHOICE + "str" and type(value) is str:
         return value
-    if name.startswith(_CHOICE):
-        return convert(to_builtins(value), choices[name.removeprefix(_CHOICE)])
+    if name.startswith(CHOICE):
+        return convert(to_builtins(value), choices[name.removeprefix(CHOICE)])
     if name.startswith(UNSET_FIELDS):
         value.model_fields_set.difference_update(name.removeprefix(UNSET_FIELDS).split(","))
         return value

@@ -7,7 +7,14 @@ from typing import Annotated, Any, Final, NotRequired, Required, get_args, get_o
 
 import msgspec
 
-from timeball.client.values.annotations import MAPPINGS, attributes_of, fields_of, members
+from timeball.client.values.annotations import (
+    MAPPINGS,
+    attributes_of,
+    field_names,
+    fields_of,
+    members,
+)
+from timeball.client.values.pydantic_models import is_model_class
 
 Place = tuple[str | int, ...]
 Replace = Callable[[Any, Any], Any]
@@ -73,6 +80,46 @@ def set_field(record: Any, name: str, value: Any) -> None:
         msgspec.structs.force_setattr(record, name, value)
     else:
         object.__setattr__(record, name, value)
+
+
+def replace_part(value: Any, path: Sequence[Any], replace: Callable[[Any], Any]) -> Any:
+    """Replace the part of a decoded value at the path of a hint, in place; return the value."""
+    if not path:
+        return replace(value)
+    step = path[0]
+    rest = path[1:]
+    if isinstance(value, tuple):
+        items = replace_part(list(value), path, replace)
+        return getattr(value, "_make", tuple)(items)
+    key, part = _part_at(value, step)
+    if isinstance(value, dict | list):
+        value[key] = replace_part(part, rest, replace)
+    else:
+        set_field(value, key, replace_part(part, rest, replace))
+    return value
+
+
+def annotated_part(value: Any, kind: Any, path: Sequence[Any]) -> tuple[Any, Any]:
+    """Return the part of a decoded value at the path of a hint, and its annotation."""
+    for step in path:
+        key, part = _part_at(value, step)
+        if is_model_class(type(value)):
+            kind = type(value).model_fields[key].annotation
+        else:
+            kind = _types_of_parts(kind, value)(key)
+        value = part
+    return value, kind
+
+
+def _part_at(value: Any, step: Any) -> tuple[Any, Any]:
+    """Return the key, index or field that a step of a path means, and the part there."""
+    if isinstance(value, dict | list | tuple):
+        # A path names a key that is no string by its position, because a hint holds only JSON.
+        key = list(value)[step] if isinstance(value, dict) and isinstance(step, int) else step
+        return key, value[key]
+    if step not in (field_names(type(value)) or ()):  # a stored hint may reach only fields
+        raise LookupError(step)
+    return step, getattr(value, step)
 
 
 def alternatives(kind: Any) -> list[Any]:

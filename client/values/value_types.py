@@ -2,13 +2,11 @@
 
 import copy
 import functools
-import hashlib
+import itertools
 import operator
-import re
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, NotRequired, Required, Union, get_args, get_origin
 
@@ -35,17 +33,24 @@ from timeball.client.values.decoders import (
     is_unchanged,
     needs_only_msgspec,
 )
-from timeball.client.values.plain import apply_hints, dumped, find_hints, to_plain
+from timeball.client.values.message_types import class_hints, classes_of, with_fitting_hints
+from timeball.client.values.plain import apply_hints, copy_plain, dumped, find_hints, to_plain
 from timeball.client.values.record_defaults import note_records
 from timeball.client.values.remedies import REMEDY, ROW_REMEDY, has_rows
 from timeball.client.values.rewriting import INSIDE, Altered, alternatives, rewrite
 from timeball.client.values.schemas.unknown_fields import UnknownFields, is_renamed
 from timeball.client.values.set_order import sort_sets
+from timeball.client.values.type_keys import essence_of, keys_of
 from timeball.client.values.unchecked import UNCHECKED
 from timeball.client.values.utc_offsets import with_offsets
+from timeball.client.values.zones import with_zones, zones_in
 
 _SIMPLE: frozenset[type] = frozenset({str, int, float, bool, NoneType})
 _JSON = (*_SIMPLE, Any, object, *LISTS, *MAPPINGS, Annotated, Literal, Union, UnionType)
+_MAX_GUESSED_CLASSES = 4
+_MAX_GUESSES = 500
+IS_A = "it is a "
+"""Begins `altered` of a message that needs its type. The name of its class follows."""
 
 
 class ValueType:
@@ -78,11 +83,14 @@ class ValueType:
         self.simple_types = frozenset(t for t in _SIMPLE if t in allowed or Any in allowed)
 
     @functools.cached_property
+    def keys(self) -> list[str]:
+        """All keys by which stored data may name this type."""
+        return keys_of(self.kind)
+
+    @property
     def key(self) -> str:
         """Identifies this type in every process, also if its module runs as a script."""
-        text = re.sub(r"0x\w+", "", repr(_essence(self.kind)))  # the addresses of validators
-        text = re.sub(r"__(mp_)?main__", _script_name(), text)
-        return hashlib.blake2b(text.encode(), digest_size=6).hexdigest()
+        return self.keys[0]
 
     @functools.cached_property
     def is_json(self) -> bool:
@@ -116,7 +124,19 @@ class ValueType:
         for each in members(self.kind):
             with suppress(TypeError):  # Pydantic decodes it only within its union
                 kinds.append(value_type(each))
-        return {each.key: each for each in (*kinds, self)}
+        return {key: each for each in (*kinds, self) for key in each.keys}
+
+    @functools.cached_property
+    def guessed_by_key(self) -> dict[str, Any]:
+        """The types that `type_of` gives a list or a dict of a few of the `choices`."""
+        orders = (
+            order
+            for size in range(1, _MAX_GUESSED_CLASSES + 1)
+            for order in itertools.permutations(self.choices.values(), size)
+        )
+        unions = map(_union_of, itertools.islice(orders, _MAX_GUESSES))
+        kinds = (kind for each in unions for kind in (list[each], dict[str, each]))  # type: ignore[valid-type]
+        return {key: kind for kind in kinds for key in keys_of(kind)}
 
     def is_dumped(self, part: Any) -> bool:
         """Return whether Pydantic encodes this part of the annotation."""
@@ -232,21 +252,19 @@ class ValueType:
 ANY = ValueType(Any)
 
 
-def decodes_alike(one: Any, other: Any) -> bool:
+def decodes_alike(one: ValueType, other: Any) -> bool:
     """Return whether two types give the same value for all that both accept, apart from None."""
-    return _essence(one) == _essence(other)
+    if essence_of(one.kind) != essence_of(other):
+        return False
+    # `==` ignores the order of a union, which decides between members with equal fields.
+    order = functools.partial(_order_of, set(one.choices.values()) - {NoneType})
+    return order(one.kind) == order(other)
 
 
-def _essence(kind: Any) -> list[Any]:
-    families: dict[Any, type] = {**dict.fromkeys(LISTS, list), **dict.fromkeys(MAPPINGS, dict)}
-    essence: list[Any] = []
-    for each in members(kind):
-        origin = get_origin(each)
-        if origin in families:
-            essence.append((families[origin], get_args(each)))
-        elif each is not NoneType:
-            essence.append(each)
-    return essence
+def _order_of(classes: set[type], kind: Any) -> list[Any]:
+    if (cls := get_origin(kind) or kind) in list(classes):  # not every annotation is hashable
+        return [cls]
+    return [cls for each in get_args(kind) for cls in _order_of(classes, each)]
 
 
 def item_type(kind: Any) -> Any:
@@ -257,13 +275,6 @@ def item_type(kind: Any) -> Any:
     return None
 
 
-def _script_name() -> str:
-    """Return the name that the main module has when it is imported."""
-    main = sys.modules["__main__"]
-    spec = getattr(main, "__spec__", None)
-    return str(spec.name) if spec else Path(getattr(main, "__file__", "")).stem
-
-
 def decode_result(kind: ValueType, stored: Any, types: ResultTypes | None) -> Any:
     """Convert a stored result and apply its hints. Raises ValueError."""
     if types is not None:
@@ -271,12 +282,12 @@ def decode_result(kind: ValueType, stored: Any, types: ResultTypes | None) -> An
         # The task was allowed to return a plain value that does not fit, which arrives as it is.
         if types.actual_type == UNCHECKED:
             kind = ANY
-    if types is None or not types.hints:
+    if types is None:
         return kind.decode_stored(stored)
     # Hints change the value in place, and a part of type `Any` is shared with `stored`.
-    values = {"result": kind.decode_stored(copy.deepcopy(stored))}
+    values = {"result": kind.decode_stored(copy.deepcopy(stored) if types.hints else stored)}
     apply_hints(values, types.hints, {"result": kind.choices})
-    return values["result"]
+    return with_zones(values["result"], types.zones)
 
 
 def compare_result(result: Any, plain: Any, kind: ValueType) -> ResultTypes:
@@ -310,7 +321,11 @@ def _annotation_of(values: list[Any]) -> Any:
         kinds[list] = list[_annotation_of(items)]  # type: ignore[misc]
     if items := [item for each in values if type(each) is dict for item in each.values()]:
         kinds[dict] = dict[str, _annotation_of(items)]  # type: ignore[misc]
-    union = functools.reduce(operator.or_, kinds.values())
+    return _union_of(list(kinds.values()))
+
+
+def _union_of(kinds: Sequence[Any]) -> Any:
+    union = functools.reduce(operator.or_, kinds)
     return pydantic_models.with_discriminator(union) if len(kinds) > 1 else union
 
 
@@ -330,7 +345,7 @@ def encode_message(value: Any, annotation: Any = None) -> Any:
     """
     if type(value) is msgspec.Raw:  # the process of a task has encoded it
         return value
-    plain, types = _encoded_as(ANY, value)
+    plain, types = encoded_as(ANY, value)
     kind = None
     if types.altered:
         kind = type_of(value) if annotation is None else value_type(annotation)
@@ -338,9 +353,16 @@ def encode_message(value: Any, annotation: Any = None) -> Any:
         with suppress(TypeError, NameError):  # the value does not need it
             kind = value_type(annotation)
     if kind and (types.altered or kind.choices or kind.has_dumpers or kind.may_list_arrays):
-        typed_plain, typed = _encoded_as(kind, value)
+        typed_plain, typed = encoded_as(kind, value)
         if not typed.altered and (types.altered or typed_plain != plain):
-            types = ResultTypes(typed.hints, f"it is a {type(value).__name__}", kind.key)
+            classes = classes_of(value)
+            types = ResultTypes(
+                hints=typed.hints,
+                altered=IS_A + type(value).__name__,
+                actual_type=kind.key,
+                zones=zones_in(value),
+                classes=classes if isinstance(classes, list) else "",  # `altered` has a single one
+            )
             return {TYPES_KEY: types, "value": typed_plain}
         if types.altered:
             types = typed
@@ -351,6 +373,7 @@ def encode_message(value: Any, annotation: Any = None) -> Any:
         asks_for_type = annotation is None and "annotat" in detail
         remedy = " (`value_type` is the annotation)" if asks_for_type else ""
         raise InvalidRequest.at(f"value{field}", detail + remedy)
+    types = msgspec.structs.replace(types, zones=zones_in(value))
     # A bare value suits readers in any language. One that only looks like a value with types is
     # wrapped, or its reader would unwrap it.
     if types == ResultTypes() and split_result(plain)[1] is None:
@@ -358,7 +381,8 @@ def encode_message(value: Any, annotation: Any = None) -> Any:
     return {TYPES_KEY: types, "value": plain}
 
 
-def _encoded_as(kind: ValueType, value: Any) -> tuple[Any, ResultTypes]:
+def encoded_as(kind: ValueType, value: Any) -> tuple[Any, ResultTypes]:
+    """Return a message as it travels by a type, with its hints or else what differs."""
     try:
         plain = kind.encode(value, "value")
     except Altered as altered:
@@ -373,16 +397,38 @@ def decode_message(kind: ValueType, stored: Any) -> Any:
     plain, types = split_result(stored)
     if types is not None and types.altered and kind.kind is Any:
         raise ValueError(f"{types.altered}, which would arrive as plain data; pass its type")
-    if types is None or not types.altered:
+    if types is None:
+        return kind.keeping_plain.decode_stored(plain)
+    if types.altered:
+        if (same := kind.by_key.get(types.actual_type)) is None:
+            return _as_other_type(kind, plain, types)
+        kind = same
+    else:
         kind = kind.keeping_plain
-        if types is not None and not kind.needs_only_msgspec:
+        if not kind.needs_only_msgspec:
             with suppress(ValueError, TypeError):  # then it needs a conversion
                 if is_unchanged(kind.decode(sent := decode_result(ANY, plain, types)), sent):
                     return sent
-    else:
-        kind = kind.by_key.get(types.actual_type, kind)
-    # Hints are relative to the sender's type, and may not fit what another type decodes.
-    if types is not None and (types.actual_type in ("", kind.key) or kind.choices):
-        with suppress(ValueError):  # the annotation may give the value another shape
-            return decode_result(kind, plain, types)
-    return kind.decode_stored(plain)
+    with suppress(ValueError):  # the annotation may give the value another shape
+        return decode_result(kind, plain, types)
+    return with_zones(kind.decode_stored(plain), types.zones)
+
+
+def _as_other_type(kind: ValueType, plain: Any, types: ResultTypes) -> Any:
+    """Decode a message whose hints are relative to another type, that of its sender."""
+    hints = list(types.hints)
+    if kind.choices:
+        hints = [*class_hints(_classes_in(kind, plain, types), plain), *hints]
+    value = kind.decode_stored(copy_plain(plain))  # hints change it in place
+    return with_zones(with_fitting_hints(value, kind.kind, hints, kind.choices), types.zones)
+
+
+def _classes_in(kind: ValueType, plain: Any, types: ResultTypes) -> Any:
+    name = types.altered.removeprefix(IS_A)
+    if types.classes or name not in ("list", "dict"):
+        return types.classes or name
+    # Releases up to 0.25 have stored only the key of the sender's type.
+    if (sent_as := kind.guessed_by_key.get(types.actual_type)) is None:
+        return ""
+    # Not `value_type`, whose cache takes a union in another order for the same.
+    return classes_of(decode_result(ValueType(sent_as), plain, types))

@@ -140,6 +140,7 @@ PHASES = {
     "virtual": ("",),
     # With real nodes. These wait much of the time, and the tests of a file often share a cluster.
     "realtime": (
+        "compatibility/stored_values/",
         "compatibility/test_released_data.py",
         "compatibility/transcripts/",
         "integration/",

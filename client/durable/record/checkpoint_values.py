@@ -26,6 +26,7 @@ from timeball.client.values.rewriting import Altered
 from timeball.client.values.simple import is_storable
 from timeball.client.values.value_types import ValueType, compare_result, decode_result
 from timeball.client.values.value_types import value_type as value_type
+from timeball.client.values.zones import zones_in
 
 RAISED_KEY = "$raised"
 """Marks the value of a checkpoint that holds an error; see `raised`."""
@@ -114,6 +115,7 @@ def encode_value(kind: ValueType, value: Any) -> Any:
     types = compare_result(value, plain, kind)
     if types.altered:
         raise ValueError("value" + types.altered.removeprefix("result"))
+    types = msgspec.structs.replace(types, zones=zones_in(value))
     # A user's dict with one of our keys is wrapped, or a replay would take it for an error, for
     # handles or for a wrapped value.
     is_marked = isinstance(plain, dict) and (RAISED_KEY in plain or HANDLES_KEY in plain)

@@ -16,6 +16,8 @@ Items in doubt are held back, and written if they turn out to be new.
 import struct
 from bisect import bisect_left
 from collections import defaultdict
+from collections.abc import Iterable
+from itertools import chain
 from zlib import crc32
 
 
@@ -42,11 +44,16 @@ class Repeats:
         self.stand_ins: list[bytes] = []
         self._has_departed = False
 
-    def new_items(self, item: bytes, branch: object, is_live: bool) -> list[bytes]:
-        """Return what to append because of a write: nothing, or items that were held, or itself."""
+    def new_items(
+        self, item: bytes, branch: object, is_live: bool, earlier: Iterable[bytes] = ()
+    ) -> list[bytes]:
+        """Return what to append because of a write: nothing, or items that were held, or itself.
+
+        `earlier` are the forms in which an earlier release may have stored the item.
+        """
         if not self._unmatched:
             return self._added([item])
-        if self._match(item, branch, is_live):
+        if any(self._match(form, branch, is_live) for form in chain([item], earlier)):
             if is_live:
                 self._doubtful.setdefault(branch, []).append(item)
         elif is_live or self._has_departed:

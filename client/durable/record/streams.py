@@ -45,6 +45,7 @@ from timeball.client.messages import (
 from timeball.client.runtime.running import EXECUTION
 from timeball.client.transport.encoding import encode_request
 from timeball.client.transport.scopes import ContextValue, current_loop
+from timeball.client.values.earlier_messages import earlier_encodings
 from timeball.client.values.simple import is_storable
 from timeball.client.values.value_types import ANY, encode_message
 
@@ -190,19 +191,19 @@ class StreamWriter:
             else:
                 self._previews.discard(stream)
             if function is None:
-                self._write_own(stream, packed)
+                self._write_own(stream, packed, earlier_encodings(value, value_type))
             # A thread may outlast its failed call. Its items must not join those of the next try.
             elif self._may_write.get(name := function[0]) == function:
                 self._with_items.add(name)
                 self._add(name, stream, packed)
 
-    def _write_own(self, stream: str, packed: bytes) -> None:
+    def _write_own(self, stream: str, packed: bytes, earlier: Iterable[bytes]) -> None:
         handler_call, after = _AFTER.get()
         source = "$" + (after if handler_call is self._handler_call else "")
         self._reached.add(source)
         is_live = self._begun > self._begun_before.get(source, 0)
         branch = current_branch()
-        if items := self._own[source][stream].new_items(packed, branch, is_live):
+        if items := self._own[source][stream].new_items(packed, branch, is_live, earlier):
             self._held.setdefault(branch, []).append((source, stream, items))
             self._release()
 
