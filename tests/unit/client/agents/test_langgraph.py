@@ -691,6 +691,35 @@ def test_a_replay_is_parked_before_it_misses_the_item_of_a_made_up_key(jobs, use
     assert [each.value for each in store.search(("drafts",))] == expected
 
 
+@pytest.mark.parametrize("is_stored", [False, True], ids=["made up", "checkpointed"])
+@pytest.mark.parametrize("how", ["invoke", "ainvoke", "astream", "astream_events", "step"])
+def test_a_replay_passes_on_no_key_that_the_store_lacks(jobs, how, is_stored):
+    def new_id() -> str:
+        return str(uuid4())
+
+    @checkpointed
+    def announce(key: str) -> None:
+        announced.append(key)
+
+    def draft(_, store: BaseStore):
+        key = (checkpointed(new_id) if is_stored else new_id)()
+        store.put(("drafts",), key, {})
+        current_execution().sync.receive("approval")
+        return announce(key) if how == "step" else {"answers": [key]}
+
+    announced = []
+    store = InMemoryStore()
+    graph = graph_of(draft, store=store)
+    jobs.start(replayed(graph, how.replace("step", "invoke"), lambda x: x.get("answers", [])))
+    jobs.send("approval", True)
+    if is_stored:
+        assert jobs.finish() + announced == [each.key for each in store.search(("drafts",))]
+    else:
+        (error,) = jobs.cluster.errors
+        assert "a new UUID in its key" in str(error)
+        assert not announced
+
+
 def test_a_replay_goes_on_with_real_ids_in_another_order_and_with_another_day(jobs):
     users = [str(uuid4()), str(uuid4())]
     today = ["2026-01-01"]
