@@ -33,6 +33,11 @@ def tasks_for_worker(tasks: Tasks) -> list[Task[..., Any]]:
     return list(map(SharedConnections().lend_to, found))
 
 
+def required_tags(tasks: Iterable[Task[..., Any]]) -> list[str]:
+    """Return the tags for a test's worker, which stands for every kind that these tasks need."""
+    return sorted({tag for task in tasks for tag in task.options.get("requires") or ()})
+
+
 def as_task(task: Any) -> Task[..., Any]:
     """Return a task, or the one that runs the jobs of a Django task. Raises TypeError."""
     if django_project.is_django_task(task):

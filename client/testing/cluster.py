@@ -25,7 +25,7 @@ from timeball.client.middleware import CreateMiddleware
 from timeball.client.runtime import django_project
 from timeball.client.store.objects import configured_store
 from timeball.client.tasks import Task
-from timeball.client.testing.catalog import Tasks, listed_tasks, tasks_for_worker
+from timeball.client.testing.catalog import Tasks, listed_tasks, required_tags, tasks_for_worker
 from timeball.client.testing.dormancy import Dormancy
 from timeball.client.testing.flask_rows import FlaskRows
 from timeball.client.testing.frozen_time import FrozenTime
@@ -76,7 +76,8 @@ class VirtualCluster:
 
     Args:
         tasks: An `App`, or a list of tasks, apps and Django tasks, for a worker that runs as long
-            as the cluster does. They see the rows of a Django test's transaction.
+            as the cluster does, with the tags that they require. They see the rows of a Django
+            test's transaction.
         start: The initial virtual time. Default: the start of 2026, or the time that the test sets
             with freezegun or time-machine.
         queues: The only queues that the cluster serves. Default: any queue.
@@ -156,6 +157,7 @@ class VirtualCluster:
                 seed=seed,
                 gathers_batches=self._GATHERS_BATCHES,
             )
+            time.explain_wait = lambda: _explain_tags(node.open())
             self._dormancy = Dormancy(node, time)
             self._network = VirtualNetwork(self._handle, self._dormancy)
             await node.start()
@@ -244,7 +246,7 @@ class VirtualCluster:
 
     async def _start_worker(self) -> Worker:
         tasks = await _adapted(self._tasks)
-        return await self._started(Worker(self.client(), tasks=tasks))
+        return await self._started(Worker(self.client(), tasks=tasks, tags=required_tags(tasks)))
 
     async def _started(self, worker: Worker) -> Worker:
         """Start a worker, and wait for its declarations, unless they need time to pass."""
@@ -500,7 +502,14 @@ def describe_unfinished(executions: list[Execution], now_ms: int, within: timede
         lines.append(f"  {name} of queue {execution.job.queue!r}, {attempts}, {how}")
     if len(executions) > _SHOWN:
         lines.append(f"  and {len(executions) - _SHOWN} more")
-    return "\n".join(lines)
+    return "\n".join(lines) + _explain_tags(executions)
+
+
+def _explain_tags(executions: list[Execution]) -> str:
+    """Return a line for an error. A single call may require a tag that its task does not."""
+    unclaimed = (one for one in executions if not one.token)
+    tags = sorted({tag for one in unclaimed for tag in one.job.options.requires})
+    return f"\nJobs that have not started need a `Worker` with tags={tags}" if tags else ""
 
 
 def total_duration(by: timedelta | None, **length: float) -> timedelta:

@@ -126,6 +126,8 @@ class VirtualTime:
         self._outside: list[_OutsideWork] = []
         self._queries: list[_OutsideWork] = []
         self._at_rest: list[asyncio.Future[None]] = []
+        self.explain_wait: Callable[[], str] = lambda: ""
+        """Returns what `TimeStood` adds to its message."""
         self._asked = 0
         self._waited_s = 0.0
         self._take_over()
@@ -281,7 +283,7 @@ class VirtualTime:
                 raise TimeStood(
                     f"the test is still waiting after {MAX_WAIT_MS // 3_600_000} hours of virtual "
                     "time; if it waits for a job, check that a worker has the task (`tasks=`); "
-                    "if it needs more time than that, call cluster.advance()"
+                    f"if it needs more time than that, call cluster.advance(){self.explain_wait()}"
                 )
         passed_us = round((self._now_s + by_s - self._begin_s) * 1_000_000)
         rounded_s = self._begin_s + passed_us / 1_000_000
