@@ -81,7 +81,7 @@ class StoredFailure(FailsEveryRun):
 class ChildFailed(StoredFailure):
     """The child of a `call` is dead, or was cancelled or skipped. Uncaught, it is not retried.
 
-    Its text has the child's id and error only if the child is in the parent's queue.
+    In a cluster with API keys, its text leaves out the id and error of a child in another queue.
 
     Attributes:
         name: The name of the call.

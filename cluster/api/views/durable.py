@@ -71,6 +71,9 @@ _split: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 class Caller(Protocol):
     """What the API key of a request may see; see `ApiCall`."""
 
+    @property
+    def requires_api_keys(self) -> bool: ...
+
     def may_see_relative(self, table: ExecutionTable, job_id: int) -> bool: ...
 
     def may_use_limit(self, name: str) -> bool: ...
@@ -158,6 +161,8 @@ def worker_checkpoint(
 ) -> messages.Checkpoint:
     """Render a checkpoint for a worker, with its value exactly as it was sent."""
     reply = reply_in(checkpoint.message) if checkpoint.kind is CheckpointKind.VALUE else None
+    has_limited_readers = caller is None or caller.requires_api_keys
+    is_private = has_limited_readers and _is_in_another_queue(execution, checkpoint)
     return messages.Checkpoint(
         name=checkpoint.name,
         kind=KIND_NAMES[checkpoint.kind],
@@ -166,7 +171,7 @@ def worker_checkpoint(
         remaining_ms=remaining_ms,
         message=checkpoint.message,
         child_id=_child_id(checkpoint),
-        error=_child_error(checkpoint, _is_in_another_queue(execution, checkpoint)),
+        error=_child_error(checkpoint, is_private),
         call_hash=checkpoint.call_hash,
         end_ms=checkpoint.end_ms,
         acquisition=_acquisition(caller, checkpoint),
