@@ -26,6 +26,7 @@ from timeball.client.handlers.executors import Handler, HandlerSpec
 from timeball.client.handlers.outcomes import RemoteError, original_error
 from timeball.client.handlers.process_pool import ProcessDied
 from timeball.client.handlers.run_hooks import OBSERVED, OBSERVERS
+from timeball.client.handlers.thread_maskers import current_masker
 from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.hooks.enqueue import PROPAGATORS
 
@@ -90,7 +91,7 @@ class _MaskingCallback(NamedTuple):
     callback: Callable[[Any, Any], Any] | None
 
     def __call__(self, item: Any, hint: Any) -> Any:
-        if (masker := masker_of(CURRENT.get(None))) is not None:
+        if (masker := current_masker()) is not None:
             _mask_fields(masker, item, self.fields)
         return item if self.callback is None else self.callback(item, hint)
 

@@ -269,6 +269,13 @@ def parse_urls(urls: Address) -> list[str]:
         if re.search(r"[,\s](dir:|https?://)", address):
             raise ValueError("a directory is a whole cluster: give no other address beside it")
         return [parse_directory(address)]
+    # This comes before any error that quotes a URL. A password may have any character, such as a
+    # slash, or a comma at which it has just been split.
+    if any("@" in text for text in given):
+        raise ValueError(
+            "a node URL must not contain a user name or password; it is http://HOST:PORT, "
+            'https://HOST:PORT or dir:PATH. Write an "@" in its path as %40'
+        )
     bases = [text.strip().rstrip("/") for text in given if text.strip()]
     if not 1 <= len(bases) <= MAX_URLS:
         raise ValueError(f"expected 1 to {MAX_URLS} node URLs, got {len(bases)}")
@@ -278,8 +285,6 @@ def parse_urls(urls: Address) -> list[str]:
 
 
 def _check_url(base: str) -> None:
-    if "@" in base.partition("://")[2].partition("/")[0]:  # not quoted: it may hold a password
-        raise ValueError("a node URL must not contain a user name or password")
     shown = _masked(base)
     try:
         url = split_url(base)
@@ -296,10 +301,10 @@ def _check_url(base: str) -> None:
 
 
 def _masked(text: str) -> str:
-    """Hide a key that was given in place of a path or URL, or in a URL's query."""
+    """Hide a key that was given in place of a path or URL, or in a URL's query or options."""
     if _MAY_BE_A_KEY.fullmatch(text.strip()):
         return "<hidden: it looks like an API key>"
-    return re.sub(r"(?s)([?#]).+", r"\1…", text)
+    return re.sub(r"(?s)([?#;=]).+", r"\1…", text)
 
 
 def _find_key(key: str | None, file: FilePath | None, environ: Mapping[str, str]) -> Secret | None:

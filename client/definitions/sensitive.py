@@ -184,7 +184,7 @@ class Masker:
             return self.mask(value)
         # The depth ends the recursion in a value that contains itself.
         if depth and type(value) is dict:
-            return {key: self.mask_data(item, depth - 1) for key, item in value.items()}
+            return {self.mask_data(k, 0): self.mask_data(v, depth - 1) for k, v in value.items()}
         if depth and type(value) in (list, tuple):
             return type(value)(self.mask_data(item, depth - 1) for item in value)
         for render in (repr, str):

@@ -21,8 +21,9 @@ from logging.handlers import MemoryHandler, QueueHandler, QueueListener
 from typing import Any
 
 from timeball.client.definitions.sensitive import Masker
-from timeball.client.handlers.context import CURRENT, ExecutionContext, masker_of
+from timeball.client.handlers.context import CURRENT, ExecutionContext
 from timeball.client.handlers.outcomes import mask_traceback
+from timeball.client.handlers.thread_maskers import current_masker
 from timeball.client.runtime.logs import STANDARD_FIELDS, as_pairs, extra_of
 from timeball.client.runtime.stderr_handler import StderrHandler
 
@@ -47,12 +48,12 @@ class DefaultHandler(logging.Handler):
 # The cache makes this run once, so that the record factory is not wrapped again.
 @functools.cache
 def capture_log_records() -> None:
-    """Start capturing in this process. Records outside a handler are not affected."""
+    """Start capturing in this process. Records that belong to no job are not affected."""
     create = logging.getLogRecordFactory()
 
     def create_and_prepare(*args: Any, **kwargs: Any) -> logging.LogRecord:
         record = create(*args, **kwargs)
-        if CURRENT.get(None) is not None:
+        if CURRENT.get(None) is not None or current_masker() is not None:
             _prepare(record)
         return record
 
@@ -115,7 +116,7 @@ class _Capture:
 
     def filter(self, record: logging.LogRecord) -> bool:
         context = CURRENT.get(None)
-        if (masker := masker_of(context)) is not None:
+        if (masker := current_masker()) is not None:
             mask_record(masker, record)
         # The worker's own records are masked too, but are not the handler's output.
         if context is not None and not record.name.startswith("timeball."):

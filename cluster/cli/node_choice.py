@@ -76,7 +76,8 @@ def choose_directory(url: str, option: str) -> Path:
     """Return the real path of the address `dir:PATH` that an option has given."""
     try:
         if not is_directory(url):
-            raise ValueError(f"{url!r} is no directory's address; write dir:data/jobs")
+            # It is not quoted, because a URL may have a password.
+            raise ValueError("this is no directory's address; write dir:data/jobs")
         return Path(parse_directory(url).removeprefix(SCHEME))
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint=option) from None

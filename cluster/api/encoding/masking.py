@@ -1,4 +1,4 @@
-"""Masks a job's sensitive arguments where they are repeated: in keys, tags, headers and reports.
+"""Masks a job's sensitive arguments where they are repeated: in keys, headers, reports and values.
 
 The job keeps the real values, so its keys work as they do without a mask. A key may also repeat a
 secret that is not among the job's arguments: that of its parent, or one that an edit has replaced.
@@ -21,13 +21,13 @@ from timeball.client.definitions.sensitive import (
     secret_variables,
 )
 from timeball.client.errors import InvalidRequest
-from timeball.client.messages import COMMAND_TASK, OWNER_TAG
+from timeball.client.messages import COMMAND_TASK, MAX_PROGRESS_BYTES, OWNER_TAG
 from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.http.messages import Format
 from timeball.cluster.search.arguments import MAX_DECODED_BYTES, masked_payload, outline_of
 from timeball.cluster.search.summaries import marked_payload
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import options_of, payload_of
+from timeball.cluster.state.model.records import Execution, options_of, payload_of
 
 _FIELDS = (
     "partition_key",
@@ -43,6 +43,7 @@ _MAX_VALUES = 100
 """Of one argument. Looking for all values of a large one would stall the node."""
 _MAX_CHARS = 4_096
 """No key, tag or header is longer."""
+_PACKED_MASK = msgspec.msgpack.encode(MASK)
 
 
 def without_repeats[V: msgspec.Struct](view: V, packed: bytes, form: Format) -> V:
@@ -81,15 +82,45 @@ def masked_report(
     state: StateMachine, job: int, nominal_ms: int, text: str, *, short: bool = False
 ) -> str:
     """Mask a text that a worker reports. Not every worker does. `short` is as for `Masker`."""
-    execution = state.execution(job, nominal_ms) if text else None
+    call = _call_with_secrets(state, state.execution(job, nominal_ms)) if text else None
+    return text if call is None else _masker(call, text).mask(text, short=short)
+
+
+def masked_progress(state: StateMachine, job: int, nominal_ms: int, packed: bytes) -> bytes:
+    """Mask the progress that a worker reports, before it is stored."""
+    masked = value_masker(state, state.execution(job, nominal_ms))(packed)
+    return masked if len(masked) <= MAX_PROGRESS_BYTES else _PACKED_MASK
+
+
+def value_masker(state: StateMachine, execution: Execution | None) -> Callable[[bytes], bytes]:
+    """Return what masks the sensitive arguments of an execution in one of its encoded values."""
+    call = _call_with_secrets(state, execution)
+
+    def mask(packed: bytes) -> bytes:
+        if call is None or not packed:
+            return packed
+        value = msgspec.msgpack.decode(packed)
+        shown = repr(value)
+        masker = _masker(call, shown)
+        if masker.mask(shown) == shown:
+            return packed
+        # Masking each part of a large value would stall the node.
+        is_large = len(packed) > MAX_DECODED_BYTES
+        return _PACKED_MASK if is_large else msgspec.msgpack.encode(masker.mask_data(value))
+
+    return mask
+
+
+def _call_with_secrets(state: StateMachine, execution: Execution | None) -> Any:
+    """Return the decoded payload of an execution; None if it has no sensitive arguments."""
     if execution is None:
-        return text
+        return None
     # Most jobs have no secrets, and their reports must not pay for decoding the payload.
     task = options_of(execution).task
     is_declared = task in state.declarations.tasks.sensitive or task == COMMAND_TASK
     if not is_declared and b"sensitive" not in payload_of(execution):
-        return text
-    return _masker(outline_of(marked_payload(state, execution)), text).mask(text, short=short)
+        return None
+    return outline_of(marked_payload(state, execution))
 
 
 def unmasked_tags(given: Sequence[str], stored: Sequence[str], packed: bytes) -> tuple[str, ...]:

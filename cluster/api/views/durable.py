@@ -6,7 +6,7 @@ A caller sees nothing of a parent or a child in a queue that its API key may not
 import heapq
 import struct
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import groupby, islice
 from typing import Final, Protocol
@@ -84,14 +84,22 @@ class Caller(Protocol):
 
 
 def delivered_table(
-    execution: Execution, form: Format, now_ms: int, caller: Caller | None
+    execution: Execution,
+    form: Format,
+    now_ms: int,
+    caller: Caller | None,
+    mask: Callable[[bytes], bytes] | None = None,
 ) -> messages.Durable:
-    """Render the checkpoints for the worker that gets their execution."""
+    """Render the checkpoints for the worker that gets their execution, or with a reader's mask."""
     table = execution.table
     assert table is not None
     checkpoints = [
         worker_checkpoint(
-            execution, one, form, remaining_ms=_remaining_ms(one, now_ms), caller=caller
+            execution,
+            one if mask is None else replace(one, value=mask(one.value)),
+            form,
+            remaining_ms=_remaining_ms(one, now_ms),
+            caller=caller,
         )
         for one in table.checkpoints.values()
         # These are replies of earlier generations, which are no calls of this one.

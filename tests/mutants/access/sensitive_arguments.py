@@ -12,6 +12,14 @@ RULES = (
         ["test_error_is_masked_before_it_leaves_the_worker"],
     ),
     Mutant(
+        "checkpoint-reveals-sensitive-value",
+        "Checkpoints and progress are shown without the values of sensitive arguments.",
+        "cluster/api/encoding/masking.py::value_masker",
+        "if masker.mask(shown) == shown:",
+        "if True:",
+        ["test_checkpoints_and_progress_are_masked_and_a_replay_gets_the_value"],
+    ),
+    Mutant(
         "sentry-gets-arguments",
         "Local variables do not reveal a job's arguments to Sentry.",
         "client/sentry.py::_describe",

@@ -6,13 +6,15 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Literal
 
+from msgspec.structs import replace
+
 from timeball.client import messages
 from timeball.client.errors import PermissionDenied
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import Endpoints, Reply
 from timeball.cluster.api.encoding.handler_results import asks_for_sensitive, implies_sensitive
-from timeball.cluster.api.encoding.masking import without_repeats
+from timeball.cluster.api.encoding.masking import value_masker, without_repeats
 from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.api.endpoints.audit import record_reveal
 from timeball.cluster.api.endpoints.executions import require_execution
@@ -58,12 +60,14 @@ async def get_delivery(call: ApiCall) -> messages.Delivery:
     state = call.services.state
     form = call.request.response_format
     job = execution.job
+    masked = not (asks_for_sensitive(call.request) or implies_sensitive(call.request))
     durable = None
     if execution.table is not None:
         # Other views hide such a checkpoint's outcome, but a replay without it would go wrong.
         if call.scope is not None and hides_outcomes(call, execution.table):
             raise PermissionDenied("it has used another job, whose queue this API key may lack")
-        durable = delivered_table(execution, form, call.services.now_ms(), call)
+        mask = value_masker(state, execution) if masked else None
+        durable = delivered_table(execution, form, call.services.now_ms(), call, mask)
     step = None
     if (place := state.workflows.steps_by_job.get(job.id)) is not None:
         # A dry replay loads values from the object store itself, so it gets the references.
@@ -71,7 +75,6 @@ async def get_delivery(call: ApiCall) -> messages.Delivery:
     execution_id = id_of(execution)
     # The mark adds the arguments that the task declares as sensitive to those that the call lists.
     payload = marked_payload(state, execution)
-    masked = not (asks_for_sensitive(call.request) or implies_sensitive(call.request))
     if not masked and has_secrets(payload):
         # The audit entry must be committed before a secret leaves. A follower forwards the request.
         await record_reveal(call, job)
@@ -110,7 +113,7 @@ async def get_delivery(call: ApiCall) -> messages.Delivery:
 async def list_checkpoints(call: ApiCall) -> messages.CheckpointList:
     form = call.request.response_format
     order = call.query.choice("order", ("oldest", "newest")) or "oldest"
-    table = await _table(call)
+    table, mask = await _table(call)
     matches = list(table.checkpoints.values())
     text = call.query.get("contains", "").casefold()
     if call.query.choice("show", ("all", "titled")) == "titled":
@@ -125,7 +128,9 @@ async def list_checkpoints(call: ApiCall) -> messages.CheckpointList:
         backwards=order == "newest",
     )
     return messages.CheckpointList(
-        checkpoints=[checkpoint_view(call, table, one, form) for one in found],
+        checkpoints=[
+            checkpoint_view(call, table, replace(one, value=mask(one.value)), form) for one in found
+        ],
         total=len(table.checkpoints),
         generation=table.generation,
         cursor=cursor,
@@ -144,22 +149,25 @@ async def list_checkpoints(call: ApiCall) -> messages.CheckpointList:
     replies={200: Reply(messages.MessageList, "One page of messages.")},
 )
 async def list_messages(call: ApiCall) -> messages.MessageList:
+    table, mask = await _table(call)
+    form = call.request.response_format
     # A message that a replay has returned has a later time than those behind it, so do not sort.
-    by_name = groupby((await _table(call)).messages, attrgetter("name"))
+    by_name = groupby(table.messages, attrgetter("name"))
     unread = list(merge(*(list(of_name) for _, of_name in by_name), key=attrgetter("sent_ms")))
     found, cursor = _page(call, "messages", unread, message_bytes)
     return messages.MessageList(
-        messages=[message_view(one, call.request.response_format) for one in found],
+        messages=[message_view(replace(one, value=mask(one.value)), form) for one in found],
         total=len(unread),
         cursor=cursor,
         applied_index=call.services.applied_index,
     )
 
 
-async def _table(call: ApiCall) -> ExecutionTable:
+async def _table(call: ApiCall) -> tuple[ExecutionTable, Callable[[bytes], bytes]]:
+    """Return the execution's table, and what masks its sensitive arguments in a value."""
     await call.wait_until_fresh()
     execution = await require_execution(call, call.request.parameters["execution_id"])
-    return execution.table or ExecutionTable()
+    return execution.table or ExecutionTable(), value_masker(call.services.state, execution)
 
 
 def _page[T](

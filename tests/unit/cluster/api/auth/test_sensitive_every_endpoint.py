@@ -122,6 +122,7 @@ async def pay(secret: dict[str, Any], fails: bool = False) -> None:
     if fails:
         logging.getLogger("pay").warning("%r, %s", secret, f"{secret['number']:,}")
         current_execution().warn(repr(all_limits(secret)))
+        current_execution().progress({"card": secret["escaped"], "of": secret["number"]})
         decline(secret)
 
 
@@ -152,9 +153,21 @@ async def durable(secret: dict[str, Any]) -> None:
                 await ModelLimits([limit]).checkpoint("model", respond, "small", len)
     with suppress(ValueError):
         await run.checkpoint("decline", async_decline, secret)
+    run.progress(f"paying with {secret['escaped']}")
+    await run.checkpoint("copy", copies_of, secret)
+    await run.checkpoint("large", large_copy_of, secret)
+    await asyncio.sleep(3)  # a heartbeat has the progress too
     await (await run.receive_request("why")).reject(repr(secret))
     run.write("x", "declined")
     await run.sleep("later", DAY)
+
+
+async def copies_of(secret) -> Any:
+    return {"whole": secret, secret["escaped"]: [f"Bearer {secret['long']}"]}
+
+
+async def large_copy_of(secret) -> Any:
+    return ["x" * 70_000, secret["number"]]
 
 
 async def async_decline(secret) -> None:
@@ -247,7 +260,9 @@ async def populate(nodes):
         waiting = await durable.submit(client, SECRET)
         message = {"execution_id": waiting.execution_id, "name": "why", "message_id": "m"}
         await nodes.admin("POST", "/v1/requests", message)
-        await nodes.admin("POST", "/v1/messages", message | {"name": "unread", "message_id": "n"})
+        await nodes.admin(
+            "POST", "/v1/messages", message | {"name": "unread", "message_id": "n", "value": SECRET}
+        )
         paying = {"task": "pay", "queue": "idle", "args": {"secret": SECRET}}
         await nodes.admin("PUT", "/v1/notification-rules/paying", rule | {"job": paying})
         await use_variables(nodes)
