@@ -41,6 +41,8 @@ class Append(msgspec.Struct, frozen=True, array_like=True, gc=False):
     items: tuple[Items, ...] = ()
     # A step that runs again discards its earlier items, so that readers do not get them twice.
     discard: tuple[str, ...] = ()
+    may_wait: bool = False
+    """Without memory, its worker repeats it, so its items are not dropped (level 24)."""
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True, gc=False):

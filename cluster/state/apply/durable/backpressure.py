@@ -65,8 +65,8 @@ def take_room(store: Store, execution: Execution, size: int, *, is_woken: bool =
 def overshoot(store: Store, execution: Execution, size: int) -> bool:
     """Return whether a function that is streaming may store `size` bytes without `take_room`.
 
-    It can neither suspend nor wait, so its queue may exceed its limit by as much as that leaves
-    free for the others, besides its debts. This is no debt, so the margin stays for other writes.
+    It cannot suspend, so its queue may exceed its limit by as much as that leaves free for the
+    others, besides its debts. This is no debt, so the margin stays for other writes.
     A lowered limit may leave none of that, so there is also a reserve, which is charged as debts.
     """
     if store.level < feature_levels.UNINTERRUPTED_STREAMS or not store.memory.fits(size):

@@ -37,7 +37,7 @@ A full cluster drains, by three rules.
 3. Nothing waits for room with a lease. A refused execution suspends, and the leader ends the lease
    of a worker that repeats the write instead. So the holder gets a slot, and the concurrency limits
    that it needs. The leader holds back only a refused execution and new ones of its task. It
-   delivers all others, because they may end without growing.
+   delivers all others, because they may end without growing. `streams` has the one exception.
 
 By 1 and 2 a holder's writes are accepted, and by 3 it runs. If every task ends when it gets its
 room and its messages, each holder ends, and by induction all accepted work does. Workflows follow

@@ -11,14 +11,18 @@ parent waits for the child, the entry that changes such a stream changes the cop
 
 The child's lease fences both. After a discard, the two are compared, which needs no further state.
 
-A streaming function may exceed its queue's limit with its items and its value, because nothing may
-wait for room with a lease. The excess is bounded, stays within the budget, and is no debt, so the
-argument in `overdraft` holds. The leader holds back further jobs of that task meanwhile.
+A streaming function cannot suspend, so it may exceed its queue's limit with its items and its
+value. The excess is bounded, stays within the budget, and is no debt, so the argument in
+`overdraft` holds. The leader holds back further jobs of that task meanwhile.
+
+Beyond that, an append waits with its lease. One writer holds the overdraft, and so can end and make
+room. If the holder needs the slot of a writer that waits, the leader lets that writer through.
 """
 
 from collections.abc import Collection, Sequence
 from typing import Final
 
+from timeball.cluster.state.apply import budget
 from timeball.cluster.state.apply.durable import backpressure, overdraft
 from timeball.cluster.state.apply.durable.tables import table_of, warn
 from timeball.cluster.state.model.durable import ExecutionTable
@@ -27,7 +31,7 @@ from timeball.cluster.state.model.streams import STREAM_BYTES, Stream, Streams, 
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.durable import WriteStatus
-from timeball.cluster.state.schema.results import Written
+from timeball.cluster.state.schema.results import ChangeStatus, Written
 from timeball.cluster.state.schema.streams import MAX_BYTES, MAX_ITEMS, MAX_STREAMS, Append, Items
 from timeball.cluster.state.store import Store
 
@@ -39,7 +43,7 @@ _FULL: Final = (
 
 
 def append(store: Store, execution: Execution, batch: Append) -> Written:
-    """Apply an append of the open lease. After `NO_ROOM`, the caller must release that lease."""
+    """Apply an append of the open lease. `NO_ROOM` leaves its number unused."""
     streams = _streams_of(execution) or Streams()
     # Items have no names, so the lease numbers its batches. A repeat must not add them twice.
     token, sequence = streams.last_append
@@ -50,7 +54,16 @@ def append(store: Store, execution: Execution, batch: Append) -> Written:
     was_cut = _discard(store, execution, batch.discard)
     was_cut |= _make_way(store, execution, streams, batch.items)
     if store.level >= feature_levels.UNINTERRUPTED_STREAMS:
-        added = _add_if_room(store, execution, streams, batch.items)
+        has_room = _take_room(store, execution, streams, batch.items)
+        if not has_room and _waits(store, execution, streams, batch):
+            if was_cut:
+                _pass_on(store, execution, None)
+            size = _added_bytes(streams, batch.items)
+            backpressure.note_overshoot(store, execution, streams.size + size)
+            backpressure.note_refusal(store, execution, size)
+            refusal = budget.refusal(store, execution.job.queue, 0, size)
+            return Written(WriteStatus.NO_ROOM, refusal=refusal or ChangeStatus.NO_MEMORY)
+        added = _add(store, execution, streams, batch.items, has_room)
         # The size is that of all its streams, as an estimate for the task's other executions.
         backpressure.note_overshoot(store, execution, streams.size)
     else:
@@ -78,14 +91,23 @@ def _make_way(store: Store, execution: Execution, streams: Streams, items: Seque
     return is_needed and _discard(store, execution, [""])
 
 
-def _add_if_room(
+def _waits(store: Store, execution: Execution, streams: Streams, batch: Append) -> bool:
+    """Whether an append that has no room waits for it. No wait lifts the limits of streams."""
+    if not batch.may_wait or store.level < feature_levels.WAITING_STREAMS:
+        return False
+    is_stopping = execution.cancel_requested and not execution.cleans_up
+    return not is_stopping and _fits(store, execution, streams, batch.items)
+
+
+def _take_room(
     store: Store, execution: Execution, streams: Streams, items: Sequence[Items]
-) -> Sequence[Items]:
+) -> bool:
+    """Return whether the items have room. The caller then stores them."""
     size = _added_bytes(streams, items)
     fits = _fits(store, execution, streams, items)
     if fits and size and not backpressure.overshoot(store, execution, size):
         fits = backpressure.take_room(store, execution, size)
-    return _add(store, execution, streams, items, fits)
+    return fits
 
 
 def _add(
@@ -234,7 +256,7 @@ def _copy(
         return None if added is None else ()
     streams = _streams_of(parent) or Streams()
     was_cut = _make_way(store, parent, streams, items)
-    stored = _add_if_room(store, parent, streams, items)
+    stored = _add(store, parent, streams, items, _take_room(store, parent, streams, items))
     if original.is_full or not stored:  # no run of the parent writes the dropped items again
         streams.is_full = streams.stays_full = True
     return None if added is None or was_cut else stored

@@ -98,7 +98,7 @@ def _write(store: Store, item: CheckpointWrite) -> Written:
 def _append(store: Store, execution: Execution, batch: Append) -> Written:
     """Below the feature level `UNINTERRUPTED_STREAMS`, a lack of room ends the lease."""
     written = streams.append(store, execution, batch)
-    if written.status is WriteStatus.NO_ROOM:
+    if written.status is WriteStatus.NO_ROOM and store.level < feature_levels.UNINTERRUPTED_STREAMS:
         leases.release(store, Release([(execution.job.id, execution.nominal_ms, execution.token)]))
     return written
 

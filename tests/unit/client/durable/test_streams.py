@@ -32,6 +32,7 @@ from timeball.client.durable.record.streams import MAY_DROP
 from timeball.client.messages import MAX_PAYLOAD_BYTES, STORED_KEY, STORED_MARK, STORED_SIZE_KEY
 from timeball.client.testing import ImmediateCluster, RecordingCluster, VirtualCluster
 from timeball.client.transport.scopes import ContextValue
+from timeball.cluster.api.endpoints.durable import checkpoints
 from timeball.cluster.state.apply.durable import overdraft
 from timeball.cluster.state.schema.operations import SetBudget
 from timeball.cluster.state.schema.settings import Budget
@@ -503,34 +504,73 @@ async def test_a_full_queue_starts_no_further_streaming_job_beside_the_running_o
     assert beside[8:] == [0] * 4
 
 
-async def test_without_memory_in_the_cluster_the_job_fails_and_no_function_runs_again(
-    monkeypatch,
-):
-    monkeypatch.setattr(overdraft, "OVERDRAFT_BYTES", 200_000)
-    runs = []
+@pytest.mark.parametrize("in_thread", [False, True])
+async def test_streams_without_memory_wait_and_each_function_runs_once(monkeypatch, in_thread):
+    monkeypatch.setattr(overdraft, "OVERDRAFT_BYTES", 1_000_000)
+    item, runs = "x" * 100_000, []
 
-    @task(retry=Retry(max_attempts=1))
-    async def writer() -> str:
+    async def speak() -> None:
         runs.append(None)
-        for _ in range(8):
-            await emit(LARGE)
-        return "paid for"
+        for _ in range(4):
+            await emit(item)
+            await asyncio.sleep(1)
 
-    async with VirtualCluster(
-        tasks=[writer],
-    ) as cluster:
-        await cluster._node.group.commit.propose(SetBudget(Budget(4_000_000)))
-        reader = aiter((job := await writer.submit(cluster.client())).stream("out"))
-        assert await anext(reader) == LARGE
-        with pytest.raises(TooLarge, match="no memory"):
-            _ = [item async for item in reader]
-        with pytest.raises(TaskFailed, match="no memory left"):
-            await job.result()
-        assert len(runs) == 1
+    def speak_in_thread() -> None:
+        runs.append(None)
+        for _ in range(4):
+            current_execution().write("out", item)
+
+    writer = task(speak_in_thread if in_thread else speak, name="w", retry=Retry(max_attempts=1))
+
+    async def read(job):
+        return [each async for each in job.stream("out")]
+
+    async with VirtualCluster(temporary_store=False) as cluster:
+        client = cluster.client()
+        await cluster._node.group.commit.propose(SetBudget(Budget(3_000_000)))
+        jobs = [await writer.submit(client) for _ in range(20)]
+        async with Worker(client, tasks=[writer], concurrency=20):
+            assert await asyncio.gather(*map(read, jobs)) == [[item] * 4] * 20
+        assert cluster._node.group.state.counters.succeeded == len(runs) == 20
 
 
-async def test_a_job_whose_stream_found_no_memory_is_retried_even_if_it_catches_that(monkeypatch):
+async def start_stream_without_memory(cluster):
+    await cluster._node.group.commit.propose(SetBudget(Budget(4_000_000)))
+    job = await large_writer.submit(cluster.client())
+    await cluster.advance(minutes=5)
+    assert (await cluster.client().execution(job.execution_id)).state == "running"
+    return job
+
+
+@task(retry=Retry(max_attempts=1))
+async def large_writer() -> str:
+    await emit(*[LARGE] * 8)
+    return "paid for"
+
+
+async def test_a_stream_that_waits_for_memory_goes_on_when_there_is_more(monkeypatch, caplog):
     monkeypatch.setattr(overdraft, "OVERDRAFT_BYTES", 200_000)
+    async with VirtualCluster(tasks=[large_writer]) as cluster:
+        job = await start_stream_without_memory(cluster)
+        assert "waits to write to a stream: the cluster's memory budget" in caplog.text
+        await cluster._node.group.commit.propose(SetBudget(Budget(100_000_000)))
+        assert await job.result() == "paid for"
+        assert [item async for item in job.stream("out")] == [LARGE] * 8
+
+
+async def test_a_stream_that_waits_for_memory_can_be_cancelled(monkeypatch):
+    monkeypatch.setattr(overdraft, "OVERDRAFT_BYTES", 200_000)
+    async with VirtualCluster(tasks=[large_writer]) as cluster:
+        job = await start_stream_without_memory(cluster)
+        await job.cancel()
+        await cluster.advance(seconds=15)
+        assert (await cluster.client().execution(job.execution_id)).state == "cancelled"
+
+
+async def test_a_job_whose_items_were_dropped_is_retried_even_if_it_catches_that(monkeypatch):
+    """The nodes of the previous release drop items for which they have no memory."""
+    monkeypatch.setattr(overdraft, "OVERDRAFT_BYTES", 200_000)
+    monkeypatch.setattr(checkpoints, "prefers", lambda *_: False)
 
     @task(retry=Retry(max_attempts=2), retry_on=KeyError)
     async def writer() -> int:
@@ -590,7 +630,9 @@ async def test_a_quota_that_is_lowered_far_below_its_queue_cuts_no_small_stream_
 
 
 @pytest.mark.parametrize(("count", "are_whole"), [(18, True), (26, False)])
-async def test_streams_under_a_lowered_quota_stay_whole_or_warn(monkeypatch, count, are_whole):
+async def test_streams_under_a_lowered_quota_are_stored_at_once_or_wait(
+    monkeypatch, count, are_whole
+):
     """All sizes are a tenth of those of streams of 0.9 MB in a budget of 100 MB."""
     monkeypatch.setattr(overdraft, "OVERDRAFT_BYTES", overdraft.OVERDRAFT_BYTES // 10)
 
@@ -606,16 +648,16 @@ async def test_streams_under_a_lowered_quota_stay_whole_or_warn(monkeypatch, cou
         await group.commit.propose(SetBudget(Budget(10_000_000)))
         for _ in range(5):
             await client.create(queue="talk", payload="x" * 900_000, schedule=After(DAY))
-        for _ in range(count):
-            await writer.submit(client)
+        jobs = [await writer.submit(client) for _ in range(count)]
         async with Worker(client, tasks=[writer], concurrency=count):
             await cluster.advance(seconds=1)
             await client.update_queue("talk", max_bytes=1_000)
             await cluster.advance(seconds=8)
             tables = [one.table for one in group.state.leased.values()]
-    is_cut = [table.stream_bytes < 90_000 for table in tables]
-    assert (len(tables), any(is_cut)) == (count, not are_whole)
-    assert [bool(table.warnings) for table in tables] == is_cut
+            is_behind = [table.stream_bytes < 90_000 for table in tables]
+            assert (len(tables), any(is_behind)) == (count, not are_whole)
+            for job in jobs:
+                assert [item async for item in job.stream("out")] == ["x" * 30_000] * 3
 
 
 async def test_a_reader_can_start_at_the_end():
