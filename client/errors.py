@@ -37,6 +37,8 @@ from timeball.client.messages import FieldError, Problem, WriteOutcome
 
 PROBLEM_PREFIX = "urn:timeball:problem:"
 INBOX_FULL = "inbox_full"
+QUEUE_FULL = "queue_full"
+QUEUE_LEFTOVERS = "queue_leftovers"
 # A write has relied on the object store from before an erase, so its sender must upload again.
 STORE_CHANGED = "store_changed"
 
@@ -52,7 +54,9 @@ class TimeballError(Exception):
         leader: The leader's URL, if the node named it.
         job_id: The conflicting job, if any.
         replaced_by: The execution that replaces the requested one, if its job was rescheduled.
-        reason: "inbox_full" for a `Conflict` that ends when the recipient reads; usually empty.
+        reason: "inbox_full" for a `Conflict` that ends when the recipient reads. For `Overloaded`,
+            "queue_full" if the queue's unfinished jobs take its room, or "queue_leftovers" if what
+            its earlier jobs have left does, such as idempotency keys. Usually empty.
         outcome: "not_applied" if the request certainly had no effect, "unknown" if it may have.
         jobs: If the cluster has refused jobs of `enqueue_many` or `create_many`, one handle for
             each call. The jobs exist, except those with the status "refused". For

@@ -18,7 +18,7 @@ from typing import Any, Unpack
 import msgspec
 
 from timeball.client import messages
-from timeball.client.api import facts
+from timeball.client.api import call_deadline, facts
 from timeball.client.api.api_keys import ApiKeyCalls
 from timeball.client.api.audit import AuditCalls
 from timeball.client.api.backup import BackupCalls
@@ -48,6 +48,7 @@ from timeball.client.api.notifications import NotificationCalls
 from timeball.client.api.queues import QueueCalls
 from timeball.client.api.refused_jobs import raise_if_refused
 from timeball.client.api.rescheduling import RescheduleCalls
+from timeball.client.api.room_waits import keeps_waiting
 from timeball.client.api.tasks import TaskCalls
 from timeball.client.api.tenants import TenantCalls
 from timeball.client.api.versions import VersionCalls
@@ -55,7 +56,7 @@ from timeball.client.api.workers import WorkerCalls
 from timeball.client.api.workflows import WorkflowCalls
 from timeball.client.definitions.headers import TaskCall, ignoring_headers
 from timeball.client.definitions.times import Duration, duration_ms
-from timeball.client.errors import TimeballError
+from timeball.client.errors import Overloaded, TimeballError
 from timeball.client.messages import After, At, NewJob
 from timeball.client.messages.base import DERIVED_ID_SUFFIX
 from timeball.client.runtime.running import WATCH, calling_execution
@@ -280,6 +281,17 @@ class Client(
         return await chain(self._middleware, lambda job: self._create_one(next(ids), job))(job)
 
     async def _create_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:
+        while True:
+            try:
+                return await self._send_one(request_id, job)
+            except Overloaded as refusal:
+                if not keeps_waiting(refusal, job.queue):
+                    raise
+                pause_ms = refusal.retry_after_ms
+            await self._pause(pause_ms)
+            call_deadline.renew()
+
+    async def _send_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:
         """Send one job, alone or in a request that it shares with concurrent calls."""
         if request_id is not None and self.drops_request_ids and job.idempotency_key is None:
             job = msgspec.structs.replace(job, idempotency_key=f"request:{request_id}")

@@ -321,7 +321,9 @@ class Summary(Message, frozen=True):
     damaged_copy: str = ""
     """The path of the damaged file that was set aside, while it exists."""
     fullness_pct: int = 0
-    """See `Archive.fullness_pct`."""
+    largest_queue: str = ""
+    full_queues: list[str] = []
+    """These three are as in `Archive`."""
     longest_keep_ms: int = 0
     """The longest age limit that a queue has of its own."""
     needs_write_back: bool = False

@@ -115,6 +115,10 @@ class Archive:
     is_on = False
     fullness_pct = 0
     """The part of its size limit, or of a smaller disk, that may not be deleted to make room."""
+    largest_queue = ""
+    """The queue that has the most of that part."""
+    full_queues: Sequence[str] = ()
+    """The queues that have used up their share; see `room`."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock

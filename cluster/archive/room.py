@@ -1,41 +1,62 @@
-"""Refuses new jobs before the archive is full of records that it may not delete.
+"""Decides which queues have used up their share of the archive, and so take no new jobs.
 
-The rest of the size limit is for the jobs that were accepted already. The leader goes by its own
-archive. `storage.retention` says which records these are.
+A queue *keeps* the records that the archive may not delete; `storage.retention` says which these
+are. It may keep four fifths of the room that the others leave. The rest is for other queues, and
+for the jobs that were accepted already. The leader goes by its own archive.
 """
 
-from timeball.cluster.archive.interface import Archive
+from collections.abc import Mapping, Sequence
+
 from timeball.cluster.state.schema import operations
 
 WARNING_PCT = 60
-NEW_WORK_PCT = 80
+SHARE_PCT = 80
+REMEDY = (
+    "retry or purge that queue's dead letters, shorten its --archive-keep or set its"
+    " --archive-max-size, raise `max_bytes` under [archive], or enlarge a disk that has less room"
+    " than that"
+)
 
-_WRAPPERS = (operations.Audited, operations.Idempotent, operations.Scoped)
-_REMEDIES = (operations.PutJob, operations.RaiseBarrier, operations.StageLetter)
-"""The new work of a deploy, an erase and a replay, which an operator needs to make room."""
-
-
-def is_full(archive: Archive) -> bool:
-    """Return whether a leader with this archive refuses new jobs."""
-    return archive.fullness_pct >= NEW_WORK_PCT
-
-
-def refuses(archive: Archive, operation: operations.Operation) -> bool:
-    """Return whether a leader with this archive refuses an operation."""
-    if not (is_full(archive) and operation.is_new_work()):
-        return False
-    while isinstance(operation, _WRAPPERS) and operation.operation is not None:
-        operation = operation.operation
-    if isinstance(operation, operations.UploadGraph):
-        return operation.follows is None  # else it is part of an accepted job's completion
-    return not isinstance(operation, _REMEDIES)
+_WRAPPERS = (operations.Audited, operations.Idempotent)
+_CREATES = (operations.CreateWorkflow, operations.SendOrStart, operations.SendRow)
 
 
-def describe(archive: Archive) -> str:
-    """Say how full an archive is, and what to do."""
+def full_queues(kept: Mapping[str, int], capacity: int) -> list[str]:
+    """Return the queues that keep their whole share. "" has the bytes that belong to none."""
+    share = capacity * SHARE_PCT // 100
+    # Accepted jobs may take a queue far beyond its share. That must not close the others, so the
+    # excess does not count, and each has an equal part of the last fifth in any case.
+    total = sum(min(size, share) for size in kept.values())
+    reserved = (capacity - share) // max(len(kept), 1)
+    full = []
+    for queue, size in sorted(kept.items()):
+        left_by_others = capacity - (total - min(size, share))
+        if queue and size >= max(left_by_others * SHARE_PCT // 100, reserved):
+            full.append(queue)
+    return full
+
+
+def refusing(full: Sequence[str], operation: operations.AnyOperation) -> operations.AnyOperation:
+    """Return an operation so that it creates no new job in the `full` queues."""
+    inner = operation
+    while isinstance(inner, _WRAPPERS) and inner.operation is not None:
+        inner = inner.operation
+    if isinstance(inner, operations.CreateJobs):
+        full = sorted({job.queue for job in inner.jobs}.intersection(full))
+    elif not isinstance(inner, _CREATES):
+        return operation
+    return operations.WithFullArchive(tuple(full), operation) if full else operation
+
+
+def describe(fullness_pct: int, largest_queue: str, full: Sequence[str]) -> str:
+    """Say how full an archive is, which queue is the cause, and what to do."""
+    most = f", and queue {largest_queue!r} has the most" if largest_queue else ""
+    effect = f"of a queue that has {SHARE_PCT} % of the room that the others leave"
+    if full:
+        effect = f"of queue {full[0]!r}"
+    if len(full) > 1:
+        effect += f" and {len(full) - 1:,} more"
     return (
-        f"dead letters and the history of queues with --archive-keep fill {archive.fullness_pct} % "
-        f"of it, and a leader refuses new jobs from {NEW_WORK_PCT} %. Retry or purge dead letters, "
-        "shorten --archive-keep or set --archive-max-size for the largest queue, raise "
-        "`max_bytes` under [archive], or enlarge a disk that has less room than that"
+        f"dead letters and the history of queues with --archive-keep fill {fullness_pct} % of it"
+        f"{most}. As leader, it refuses the new jobs {effect}. To make room, {REMEDY}"
     )

@@ -255,6 +255,8 @@ class ArchiveService(Archive):
             self._wake.set()
             return
         self.fullness_pct = summary.fullness_pct
+        self.largest_queue = summary.largest_queue
+        self.full_queues = summary.full_queues
         if summary.disk_low != self._disk_low:
             self._disk_low = summary.disk_low
             if summary.disk_low:

@@ -289,8 +289,9 @@ def storage_problems(member: Member, archive: Archive) -> Iterator[Found]:
     elif status.damaged_copy:
         yield "archive", "warning", status.damaged_copy
     if archive.fullness_pct >= room.WARNING_PCT:
-        severity: Severity = "critical" if room.is_full(archive) else "warning"
-        yield "archive_full", severity, room.describe(archive)
+        severity: Severity = "critical" if archive.full_queues else "warning"
+        detail = room.describe(archive.fullness_pct, archive.largest_queue, archive.full_queues)
+        yield "archive_full", severity, detail
 
 
 def view_problems(views: DerivedViews) -> Iterator[Found]:

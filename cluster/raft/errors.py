@@ -6,7 +6,6 @@ ConsensusError
 ├── Overloaded          nothing was proposed; too many operations wait, or for too long
 ├── Expired             nothing was proposed; the deadline passed in the queue
 ├── DiskFull            nothing was proposed; this node's disk is full
-├── NoRoom              nothing was proposed; the node has no room for the history of new work
 ├── EntryTooLarge       nothing was proposed; the operation exceeds the size of an entry
 ├── SnapshotInProgress  no snapshot was started; one is already being taken
 ├── NotConfirmed        nothing was read; no leader confirmed the commit index
@@ -83,10 +82,6 @@ NO_SPACE_TO_LEAD = (
 # anything has changed.
 class DiskFull(ConsensusError):
     """The disk is full, or too low on space for a leader; nothing was written."""
-
-
-class NoRoom(ConsensusError):
-    """The node has no room for what new work would leave behind; nothing was proposed."""
 
 
 class EntryTooLarge(ConsensusError):

@@ -295,6 +295,13 @@ def _apply_scoped(store: Store, scoped: operations.Scoped) -> object:
     return result
 
 
+def _apply_with_full_archive(store: Store, wrapper: operations.WithFullArchive) -> object:
+    store.full_in_archive = wrapper.queues
+    result = _RULES[type(wrapper.operation)](store, wrapper.operation)
+    store.full_in_archive = ()
+    return result
+
+
 def _apply_counted(rule: Rule, store: Store, operation: object) -> object:
     store.declaration_changes += 1
     return rule(store, operation)
@@ -355,6 +362,7 @@ _RULES: Final[dict[type, Rule]] = {
     operations.RewindLogTime: _rewind_log_time,
     operations.Idempotent: _apply_once,
     operations.Scoped: _apply_scoped,
+    operations.WithFullArchive: _apply_with_full_archive,
     operations.UploadGraph: graphs.upload_graph,
     operations.CreateWorkflow: lifecycle.create_workflow,
     operations.CancelWorkflow: lifecycle.cancel_workflow,
@@ -543,6 +551,10 @@ class StateMachine(StateReader):
         Returns None for an unknown request id, and an empty list if all its leases have ended.
         """
         return leases.remembered_claim(self._store, request_id)
+
+    def request_bytes_of(self, queue: str) -> int:
+        """Return the size of the request ids of a queue's creates."""
+        return self._store.requests.size_by_queue.get(queue, 0)
 
     def receipt(self, request_id: str) -> Recorded | None:
         """The outcome of the administrative write with this request id, while it is remembered."""

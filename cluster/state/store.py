@@ -206,6 +206,8 @@ class Store:
 
         Tables and workflows store it for the effects that follow later. It is empty otherwise.
         """
+        self.full_in_archive: tuple[str, ...] = ()
+        """The queues of the `WithFullArchive` that is being applied."""
         self.memory = MemoryAccount()
         self.limits = NamedLimits(self.memory)
         self.workflows = Workflows(self.memory)
@@ -463,6 +465,7 @@ class Store:
             self.memory.jobs += size
         elif execution.state is _DEAD:
             self.memory.dead += size
+            self.queues[execution.job.queue].dead_size += size
         else:
             self.memory.finished += size
 

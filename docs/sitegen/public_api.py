@@ -159,7 +159,10 @@ TYPE_NAMES = {"T_co": "R", "Options": "dict[str, Any]", "JobsOf": "list"}
 """What signatures show in place of these names, which have no entry."""
 
 INTERNAL = {
-    f"{CLIENT}.errors": "PROBLEM_PREFIX INBOX_FULL STORE_CHANGED ACCESS_ERRORS from_problem",
+    f"{CLIENT}.errors": (
+        "PROBLEM_PREFIX INBOX_FULL QUEUE_FULL QUEUE_LEFTOVERS STORE_CHANGED ACCESS_ERRORS"
+        " from_problem"
+    ),
     f"{CLIENT}.fencing.postgres": "Connection AsyncConnection Cursor",
     "App": "create_middleware include middleware module",
     "Backoff": "bound_ms draw_ms",

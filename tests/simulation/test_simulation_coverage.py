@@ -43,6 +43,8 @@ OF_OTHER_FEATURES = {
     "jobs": {"EarlyClaim", "SetBudget"},
 }
 """The operations that the mixed workload need not cause, by the feature that does."""
+OF_FULL_ARCHIVES = {"WithFullArchive"}
+"""No run fills an archive. `test_shared_resources` does."""
 
 
 def operations_below(base: type[Operation]) -> set[str]:
@@ -78,7 +80,7 @@ def test_every_operation_reaches_the_log(feature: str, monkeypatch: pytest.Monke
 
     monkeypatch.setattr(workload, "draw_mix", even_mix)
     monkeypatch.setattr(workload, "MAX_UNFINISHED", 8)
-    of_mixed = operations_below(Operation).difference(*OF_OTHER_FEATURES.values())
+    of_mixed = operations_below(Operation).difference(OF_FULL_ARCHIVES, *OF_OTHER_FEATURES.values())
     of_mixed |= {f"step {name}" for name in STEPS} | {f"action {name}" for name in ACTIONS}
     missing = OF_OTHER_FEATURES.get(feature, of_mixed)
     for seed in range(MAX_SEEDS):

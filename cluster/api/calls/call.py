@@ -12,9 +12,10 @@ from timeball.cluster.api.calls import store_barrier
 from timeball.cluster.api.calls.auditing import Auditor, AuditRule
 from timeball.cluster.api.calls.consistency import wait_until_fresh
 from timeball.cluster.api.encoding.codec import BodyDecoder
-from timeball.cluster.api.encoding.handler_results import STORE_BARRIER, Answer, Deferred
+from timeball.cluster.api.encoding.handler_results import STORE_BARRIER, Answer, Deferred, prefers
 from timeball.cluster.api.encoding.payloads import LARGE_BODY_BYTES
 from timeball.cluster.api.errors.rejections import no_such_job
+from timeball.cluster.archive import room
 from timeball.cluster.http.buffers import ByteSemaphore
 from timeball.cluster.http.messages import Request
 from timeball.cluster.runtime.inline_future import InlineFuture
@@ -22,6 +23,7 @@ from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.indexes.listings import SortedNames
 from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import AnyOperation, Idempotent
 from timeball.cluster.wire.ids import job_id_in
 from timeball.cluster.wire.query import QueryString, parse_query
@@ -64,15 +66,26 @@ class ApiCall(ScopedCall):
 
     def propose(self, operation: AnyOperation) -> InlineFuture[Any]:
         """Propose an operation within the caller's queues, together with its audit entry."""
-        return super().propose(self.audited(operation))
+        return super().propose(self.within_archive(self.audited(operation)))
 
     @property
     def proposer(self) -> Callable[[AnyOperation], InlineFuture[Any]]:
         """Like `propose`, for an operation whose queues the handler has checked itself."""
-        return self.services.propose if self.auditor is None else self._propose_audited
+        is_plain = self.auditor is None and not self.services.archive.full_queues
+        return self.services.propose if is_plain else self._propose_wrapped
 
-    def _propose_audited(self, operation: AnyOperation) -> InlineFuture[Any]:
-        return self.services.propose(self.audited(operation))
+    def _propose_wrapped(self, operation: AnyOperation) -> InlineFuture[Any]:
+        return self.services.propose(self.within_archive(self.audited(operation)))
+
+    def within_archive(self, operation: AnyOperation) -> AnyOperation:
+        """Return an operation so that it adds no job to a queue that has filled the archive."""
+        full = self.services.archive.full_queues
+        if not full or self.services.state.level < feature_levels.QUEUE_SHARES:
+            return operation
+        # What a running job starts is accepted work, like its follow-ups and its children.
+        if prefers(self.request, "caller", "job"):
+            return operation
+        return room.refusing(full, operation)
 
     @property
     def is_person(self) -> bool:

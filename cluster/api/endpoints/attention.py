@@ -30,7 +30,7 @@ from timeball.cluster.health.diagnosis import (
     Diagnosis,
     of_cluster_pause,
 )
-from timeball.cluster.health.many_keys import describe_many_keys
+from timeball.cluster.health.many_keys import describe_many_keys, queue_with_most_keys
 from timeball.cluster.health.schedule_health import remedy_if_held_up
 from timeball.cluster.health.unhealthy_schedules import Group
 from timeball.cluster.health.wait_causes import Cause
@@ -116,7 +116,9 @@ def _check_keys(call: ApiCall) -> Iterator[Finding]:
     """Report idempotency keys long before they fill the memory budget."""
     # The figure covers all queues, so a limited key does not get it.
     if call.scope is None and (cause := describe_many_keys(call.services.state)):
-        detail = f"{cause}. When the budget is full, jobs with a new key are refused."
+        detail = f"{cause}. When a queue's keys have used up its share, its new ones are refused."
+        if queue := queue_with_most_keys(call.services.state):
+            detail += f" Queue {queue!r} has the most."
         yield Finding("warning", "Idempotency keys take much memory", detail, "cluster")
 
 

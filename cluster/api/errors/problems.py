@@ -38,9 +38,9 @@ FULL_RETRY_MS = 1_000
 """The retry delay when a limit of the cluster is reached."""
 
 
-def cluster_full(detail: str) -> Overloaded:
+def cluster_full(detail: str, reason: str = "") -> Overloaded:
     """Return the 429 error for a request that hit a limit of the cluster and had no effect."""
-    return Overloaded(detail, status=429, retry_after_ms=FULL_RETRY_MS)
+    return Overloaded(detail, status=429, retry_after_ms=FULL_RETRY_MS, reason=reason)
 
 
 def as_timeball_error(error: Exception, *, leader_url: str = "") -> TimeballError:
@@ -63,8 +63,6 @@ def as_timeball_error(error: Exception, *, leader_url: str = "") -> TimeballErro
             return Conflict(str(error))
         case consensus.Overloaded() | consensus.Expired() | consensus.TooManyReads():
             return Overloaded(str(error), retry_after_ms=RETRY_MS)
-        case consensus.NoRoom():
-            return cluster_full(str(error))
         case consensus.DiskFull():
             return StorageFull(str(error), retry_after_ms=STORAGE_RETRY_MS)
         case consensus.EntryTooLarge():

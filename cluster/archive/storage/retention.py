@@ -1,6 +1,7 @@
 """Decides which block a row goes into, and which blocks are deleted when.
 
-A *lane* is a queue with limits of its own. All other queues share the lane "".
+A *lane* is a queue with limits of its own. All other queues share the lane "", except with their
+dead letters, whose size must be known for each queue.
 
 By age    a row expires after its queue's limit, or else the node's. Dead letters and failed
           workflows are exempt from the node's limit. So are the latest runs of a recurring job, for
@@ -12,9 +13,10 @@ For space blocks go in the same order, and then the other kinds; see `disk`. The
 
 Two things are *promised*, and only a limit of their own queue deletes them: dead letters, and the
 history of a queue that keeps it at least as long as the node would. A shorter limit asks for less
-history, so it promises none. The node refuses new jobs before promised records fill the archive.
+history, so it promises none. A queue's new jobs are refused before these fill the archive.
 """
 
+from collections import Counter
 from collections.abc import Sequence
 from itertools import islice
 
@@ -79,6 +81,7 @@ class Retention:
         self._policy = policy
         self._progress = progress
         self._expired_hour: int | None = None
+        self._has_old_letters_marked = False
 
     def split(self, rows: Sequence[Item]) -> dict[tuple[str, int], list[Item]]:
         """Group rows by the lane and the kind of their block."""
@@ -109,6 +112,13 @@ class Retention:
             )
             # A `check_ms` of 0 makes `_expire` regroup the block's rows.
             db.execute("UPDATE blocks SET check_ms = 0 WHERE lane != ''")
+        if not self._has_old_letters_marked:
+            # Releases up to 0.25 have left dead letters in the shared lane.
+            db.execute(
+                "UPDATE blocks SET check_ms = 0 WHERE kind = ? AND lane = '' AND check_ms != 0",
+                (DEAD_LETTERS,),
+            )
+            self._has_old_letters_marked = True
         if queues is not None:
             for queue in {name for name, _ in queues.items() ^ progress.queues.items()}:
                 db.execute(
@@ -147,17 +157,20 @@ class Retention:
                 return busy
         return True
 
-    def kept_bytes(self) -> int:
-        """Return how much of the file the size limit cannot free; 0 if nothing is promised."""
-        total = _total(self._usage())
-        usage = self._unpromised()
-        kept = total - _total(usage)
+    def kept_bytes(self) -> dict[str, int]:
+        """Return how much of the file the size limit cannot free, by lane, if any is promised."""
+        usage = self._usage()
+        kept: Counter[str] = Counter()
+        for kind, lanes in usage.items():
+            kept.update({x: size for x, size in lanes.items() if self._is_promised(x, kind)})
         if not kept:
-            return 0
+            return {}
+        unpromised = self._unpromised()
         for kind, share in _SHARES.items():
-            kept += min(_size(usage, kind), int(share * self._policy.max_bytes))
+            kept[""] += min(_size(unpromised, kind), int(share * self._policy.max_bytes))
         # The usage is an estimate that leaves out SQLite's own overhead.
-        return used_bytes(self._db) * kept // total
+        scale = used_bytes(self._db) / _total(usage)
+        return {lane: int(size * scale) for lane, size in kept.items()}
 
     def is_limited(self, queue: str, finished_ms: int, now_ms: int) -> bool:
         """Return whether a queue's own limits explain why the archive lacks one of its failures."""
@@ -167,7 +180,10 @@ class Retention:
         return bool(keep_ms)
 
     def _lane_of(self, row: Item) -> str:
-        return row.queue if row.queue in self._progress.queues else ""
+        return row.queue if row.state == DEAD or row.queue in self._progress.queues else ""
+
+    def _is_promised(self, lane: str, kind: int) -> bool:
+        return kind == DEAD_LETTERS or self._own_keep_ms(lane) >= self._policy.keep_ms
 
     def _own_keep_ms(self, queue: str) -> int:
         return self._progress.queues.get(queue, (0, 0))[0]
@@ -275,7 +291,7 @@ class Retention:
         usage: _Usage = {}
         for kind, lanes in self._usage().items():
             for lane, size in lanes.items():
-                if kind != DEAD_LETTERS and self._own_keep_ms(lane) < self._policy.keep_ms:
+                if not self._is_promised(lane, kind):
                     usage.setdefault(kind, {})[lane] = size
         return usage
 

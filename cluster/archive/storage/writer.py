@@ -8,6 +8,7 @@ from itertools import accumulate, chain, takewhile
 import msgspec
 from msgspec.structs import astuple, replace
 
+from timeball.cluster.archive import room
 from timeball.cluster.archive.commands import (
     FIRST_CELL,
     CopyBack,
@@ -251,6 +252,7 @@ class ArchiveWriter:
         progress.dropped = {}
         evicted = progress.evicted
         plan = disk.plan
+        kept = self._retention.kept_bytes()
         lacks: Lacks = "nothing"
         if evicted and evicted.dead_letters:
             lacks = "dead letters"
@@ -275,7 +277,9 @@ class ArchiveWriter:
             lost_to_damage=progress.lost_to_damage,
             damaged_copy=disk.damaged_copy(),
             longest_keep_ms=max([keep_ms for keep_ms, _ in progress.queues.values()], default=0),
-            fullness_pct=100 * self._retention.kept_bytes() // capacity,
+            fullness_pct=100 * sum(kept.values()) // capacity,
+            largest_queue=max(kept.keys() - {""}, key=kept.__getitem__, default=""),
+            full_queues=room.full_queues(kept, capacity),
             needs_write_back=not progress.has_all_failures,
         )
 

@@ -11,7 +11,9 @@ from collections.abc import Collection
 from typing import Final
 
 from timeball.cluster.state.apply.queues import is_draining
+from timeball.cluster.state.apply.retention import keeps_all_dead
 from timeball.cluster.state.indexes.idempotency_keys import KeyName, key_bytes
+from timeball.cluster.state.indexes.memory import REQUESTS_PART
 from timeball.cluster.state.model.batches import lost_attempts
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.sizes import Usage
@@ -25,7 +27,7 @@ from timeball.cluster.state.store import Store
 DETAILS_DROPPED: Final = " [details dropped: the cluster is low on memory]"
 _MESSAGE_KEPT: Final = 80
 _MARGIN_PART: Final = 16
-_KEYS_SHARE_PCT: Final = 90
+_LEFTOVERS_SHARE_PCT: Final = 90
 
 
 def set_budget(store: Store, operation: SetBudget) -> bool:
@@ -155,16 +157,67 @@ def refusal_of_all(
     return None
 
 
-def has_room_for_key(store: Store, name: KeyName) -> bool:
-    """Return whether new work may add an idempotency key with a window.
+def refusal_for_leftovers(store: Store, queue: str) -> ChangeStatus | None:
+    """Return why a queue takes no new job because of what its earlier ones have left behind.
 
-    Keys may stay for weeks, so like a queue they take only a share of what the rest leaves free.
-    Jobs without a key, and those that have started, then go on in the remainder.
+    That is its part of the archive, its recent request ids, and the dead letters that no archive
+    takes. A quota covers none of them, so they have a share in any case. Replays are no new jobs.
+    """
+    if len(store.full_in_archive) and queue in store.full_in_archive:
+        return ChangeStatus.OVER_ARCHIVE_SHARE
+    memory = store.memory
+    if memory.used <= memory.pressure_limit or store.level < feature_levels.QUEUE_SHARES:
+        return None
+    # Any busy queue has the part that retention leaves, and is not the cause of a shortage by that.
+    size = max(store.requests.size_by_queue.get(queue, 0) - memory.limit // REQUESTS_PART, 0)
+    counts = store.queues.get(queue)
+    if counts is not None and counts.dead_size and keeps_all_dead(store):
+        size += counts.dead_size + counts.size  # its unfinished jobs may die too
+    if size and _exceeds_share(size, memory.free, _LEFTOVERS_SHARE_PCT):
+        return ChangeStatus.OVER_MEMORY_SHARE
+    return None
+
+
+def has_room_for_key(store: Store, queue: str, name: KeyName, is_follow_up: bool = False) -> bool:
+    """Return whether a queue may add an idempotency key with a window.
+
+    Keys may stay for weeks, so those of a queue take only a share of what the rest leaves free.
+    Other queues, and jobs without a key, then go on in the remainder.
     """
     if store.level < feature_levels.LASTING_KEYS:
         return True
+    memory = store.memory
     size = key_bytes(name)
-    return not _exceeds_share(store.keys.size + size, store.memory.free - size, _KEYS_SHARE_PCT)
+    free = memory.free - size
+    if store.level < feature_levels.QUEUE_SHARES:
+        if is_follow_up:
+            return memory.fits(size)
+        return not _exceeds_share(store.keys.size + size, free, _LEFTOVERS_SHARE_PCT)
+    own = store.keys.size_by_queue.get(queue, 0) + size
+    if is_follow_up:
+        # Accepted work may use the margin. No more, as an endless chain needs no other room. A
+        # queue whose keys take less than that is not the cause of a shortage.
+        margin = memory.new_work_limit // _MARGIN_PART
+        is_within = own <= margin or not _exceeds_share(own, free + margin, _LEFTOVERS_SHARE_PCT)
+        return is_within and memory.fits(size)
+    return not _exceeds_share(own, free, _LEFTOVERS_SHARE_PCT)
+
+
+def can_hold_keys(store: Store, queue: str, count: int) -> bool:
+    """Return whether a queue's jobs may hold this many more keys until they end."""
+    held = store.keys.held + count
+    free = store.settings.idempotency_keys_held - held
+    counts = store.queues.get(queue)
+    if free < 0 or count <= 0 or counts is None or store.level < feature_levels.QUEUE_SHARES:
+        return free >= 0
+    # A job holds at most one key, so the queue's unfinished jobs bound its part of them.
+    own = min(held, counts.scheduled + counts.leased + count)
+    return not _exceeds_share(own, free, _LEFTOVERS_SHARE_PCT)
+
+
+def charged_queue(store: Store, queue: str) -> str:
+    """Return what a key or a request id records as its queue."""
+    return queue if store.level >= feature_levels.QUEUE_SHARES else ""
 
 
 def _exceeds_share(own: int, free: int, share_pct: int) -> bool:

@@ -225,6 +225,7 @@ def finish(
     execution.size = execution_bytes(execution)
     if target is _DEAD:
         store.memory.dead += execution.size
+        counts.dead_size += execution.size
         # Dead letters have their own retention, so that a flood of successes cannot push them out.
         store.dead[execution] = None
         store.dead_bytes += kept_bytes(execution)
@@ -518,6 +519,7 @@ def _leave(store: Store, execution: Execution, counts: QueueCounts) -> None:
         store.durable.keys.discard_dead((execution.job.id, execution.nominal_ms))
         store.dead_bytes -= kept_bytes(execution)
         store.memory.dead -= execution.size
+        counts.dead_size -= execution.size
         counts.dead -= 1
         execution.finished_ms = 0
         return

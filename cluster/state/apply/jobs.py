@@ -78,8 +78,6 @@ from timeball.wheel import PRIORITIES
 
 _CREATED: Final = CreateStatus.CREATED
 _INVALID: Final = Created(CreateStatus.INVALID, 0, 0)
-_KEYS_FULL: Final = Created(CreateStatus.KEYS_FULL, 0, 0)
-_WINDOWS_FULL: Final = Created(CreateStatus.WINDOWS_FULL, 0, 0)
 type _Fields = tuple[
     str,
     bytes,
@@ -162,9 +160,17 @@ def create_jobs(store: Store, operation: CreateJobs) -> JobsCreated:
             answer=answer,
             of_trigger=False,
             checksum=checksum,
+            queue=_queue_of_request(store, operation),
         )
         store.requests.add(record)
     return JobsCreated(answer)
+
+
+def _queue_of_request(store: Store, operation: CreateJobs) -> str:
+    """A request id is charged to the queue of the first job."""
+    counts = store.queues.get(operation.jobs[0].queue)
+    # The queue's own string is shared, unlike the decoded one.
+    return "" if counts is None else budget.charged_queue(store, counts.name)
 
 
 def _refuse_reused_id(first: RememberedRequest) -> JobsCreated:
@@ -229,8 +235,8 @@ def create(
     if no_capacity is not None:
         return Created(CreateStatus[no_capacity.status.name], 0, 0)
     # A key that is held until its job ends cannot be dropped early, so their number is bounded.
-    if key_rule is not None and key_rule.until_ended and not can_hold_keys(store, 1):
-        return _KEYS_FULL
+    if key_rule is not None and key_rule.until_ended and not budget.can_hold_keys(store, queue, 1):
+        return Created(CreateStatus.KEYS_FULL, 0, 0, queue=queue)
     size = _size_of(fields, settings)
     # The budget also counts what the leader keeps for a new partition, concurrency or limit key.
     # This first assumes the most. Only near a limit does it matter what the job's key really adds.
@@ -241,14 +247,16 @@ def create(
         if store.level >= feature_levels.KEY_COSTS and not is_at_quota:
             key_size = store.key_costs.growth(queue, partition_key or tenant, settings.options)
         refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES + key_size)
+    if refusal is None and not name:  # a deploy must be able to put its schedules
+        refusal = budget.refusal_for_leftovers(store, queue)
     if refusal is None and settings.reaction_queue:
         # The reaction cannot be refused when the job ends, so its queue must have room now.
         queue = settings.reaction_queue
         refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES)
     if refusal is not None:
         return Created(CreateStatus[refusal.name], 0, 0, queue=queue)
-    if key and has_window(new) and not budget.has_room_for_key(store, name_of_key(new)):
-        return _WINDOWS_FULL
+    if key and _lacks_room_for_key(store, new):
+        return Created(CreateStatus.WINDOWS_FULL, 0, 0, queue=new.queue)
     nominal_ms = _nominal_ms(store, first_ms, delay_ms)
     job = _add_job(
         store, fields, settings=settings, nominal_ms=nominal_ms, name=name, size=size, record=record
@@ -286,8 +294,8 @@ def _merge_or_refuse(store: Store, waiting: Execution, new: NewJob, settings: _S
     refused = refusal_of_merge(store, waiting, new, settings.policy)
     if refused is not None:
         return Created(refused, 0, 0, queue=new.queue)
-    if has_window(new) and not budget.has_room_for_key(store, name_of_key(new)):
-        return _WINDOWS_FULL
+    if _lacks_room_for_key(store, new):
+        return Created(CreateStatus.WINDOWS_FULL, 0, 0, queue=new.queue)
     _merge(store, waiting, new, settings.policy)
     return Created(CreateStatus.MERGED, waiting.job.id, waiting.nominal_ms)
 
@@ -296,13 +304,17 @@ def _merge(store: Store, waiting: Execution, new: NewJob, policy: RetryPolicy) -
     """Merge a debounced submit. Its idempotency key then stands for the job that covers it."""
     merge(store, waiting, new, policy)
     if new.idempotency_key:
+        rule = new.key_rule or DEFAULT_KEY_RULE
+        queue = budget.charged_queue(store, new.queue)
         record = IdempotencyKey(
             name=name_of_key(new),
             since_ms=store.log_time_ms,
             fingerprint=short_fingerprint(new.fingerprint),
             job=store.number_job(),  # keys are ordered by job id, so it takes an unused one
             nominal_ms=waiting.nominal_ms,
-            window_ms=_window_ms(store, new.key_rule or DEFAULT_KEY_RULE),
+            window_ms=_window_ms(store, rule),
+            queue=queue,
+            has_default_window=bool(queue) and not rule.window_ms,
         )
         job = waiting.job
         app = _app_of_key(store, job)
@@ -325,6 +337,10 @@ def name_of_key(new: NewJob) -> KeyName:
 def has_window(new: NewJob) -> bool:
     """Return whether a job has an idempotency key that is held for a window."""
     return bool(new.idempotency_key) and (new.key_rule is None or not new.key_rule.until_ended)
+
+
+def _lacks_room_for_key(store: Store, new: NewJob) -> bool:
+    return has_window(new) and not budget.has_room_for_key(store, new.queue, name_of_key(new))
 
 
 def holder_of_key(store: Store, new: NewJob) -> IdempotencyKey | None:
@@ -397,11 +413,6 @@ def _app_of_key(store: Store, job: Job) -> str:
     return job.options.app if store.level >= feature_levels.KEYS_OF_APPS else ""
 
 
-def can_hold_keys(store: Store, count: int) -> bool:
-    """Return whether this many more keys may be held until their jobs end."""
-    return store.keys.held + count <= store.settings.idempotency_keys_held
-
-
 def _nominal_ms(store: Store, first_ms: int, delay_ms: int) -> int:
     return first_ms or min(store.log_time_ms + delay_ms, bounds.MAX_TIME_MS)
 
@@ -430,6 +441,7 @@ def _window_ms(store: Store, rule: KeyRule) -> int:
 def _record_key(store: Store, job: Job, fingerprint: bytes, rule: KeyRule, nominal_ms: int) -> None:
     """Make a new job the holder of its idempotency key."""
     window_ms = _window_ms(store, rule)
+    queue = "" if rule.until_ended else budget.charged_queue(store, job.queue)
     record = IdempotencyKey(
         name=key_name(job.idempotency_key, job.queue, within_queue=rule.within_queue),
         since_ms=job.created_ms,
@@ -437,6 +449,8 @@ def _record_key(store: Store, job: Job, fingerprint: bytes, rule: KeyRule, nomin
         job=job.id,
         nominal_ms=nominal_ms,
         window_ms=UNTIL_ENDED if rule.until_ended else window_ms,
+        queue=queue,
+        has_default_window=bool(queue) and not rule.window_ms,
     )
     if rule.until_ended:
         store.keys.keep(record)  # beyond the job's end, so that a replay can acquire it again

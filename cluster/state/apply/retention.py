@@ -9,7 +9,8 @@ its part of the budget. The parts add up to about that half, so they cannot keep
 A directory gives retention a smaller budget, so that only a backlog makes it large.
 
 What recognises a repeat does not give way, or a job would run twice. An idempotency key lasts for
-its window, and a request id at least while its client may retry. New work is refused instead.
+its window, and a request id at least while its client may retry. The queue's new work is refused
+instead. An operator can then shorten the window of the keys that exist.
 """
 
 # Compiled with mypyc.
@@ -17,7 +18,7 @@ its window, and a request id at least while its client may retry. New work is re
 from typing import Final
 
 from timeball.cluster.state.apply import notification_counts
-from timeball.cluster.state.indexes.memory import AUDIT_PART
+from timeball.cluster.state.indexes.memory import AUDIT_PART, REQUESTS_PART
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import (
     NO_EXECUTIONS,
@@ -45,6 +46,7 @@ from timeball.cluster.state.schema.feature_levels import (
     FORGOTTEN_KEYS,
     KEPT_DEAD_LETTERS,
     LASTING_KEYS,
+    QUEUE_SHARES,
     RESUMED_OVERDUE,
     SEPARATE_DEAD_RUNS,
     WAITING_RUNS,
@@ -55,7 +57,6 @@ from timeball.cluster.state.store import EndedJob, Store
 RETENTION: Final = "retention"
 """The event reason for a dead execution that retention removed."""
 _FINISHED_PART: Final = 16
-_REQUESTS_PART: Final = 16
 _CLAIMS_PART: Final = 32
 _ENDED_SCHEDULES_PART: Final = 32
 _RECEIPTS_PART: Final = 32
@@ -92,8 +93,25 @@ def trim(store: Store) -> None:
     if store.instructions:
         _trim_instructions(store, steps)
     store.count_other_bytes()
+    if store.keys.windowed and _can_cut_keys_short(store, now_ms):
+        default_ms = settings.idempotency_window_ms
+        store.keys.cut_short(now_ms, default_ms, settings.idempotency_max_window_ms, steps)
+        store.count_other_bytes()
     if store.memory.used > store.memory.retention_limit:
         _trim_to_budget(store, steps)
+
+
+def _are_keys_in_the_way(store: Store) -> bool:
+    memory = store.memory
+    return memory.used > memory.pressure_limit or memory.are_many_keys(store.keys.size)
+
+
+def _can_cut_keys_short(store: Store, now_ms: int) -> bool:
+    """Whether memory is scarce, and keys are older than a window that was shortened since."""
+    if store.level < QUEUE_SHARES or not _are_keys_in_the_way(store):
+        return False
+    default_ms = store.settings.idempotency_window_ms
+    return store.keys.has_overlong(now_ms, default_ms, store.settings.idempotency_max_window_ms)
 
 
 def _requests_needed_ms(store: Store, now_ms: int) -> int:
@@ -108,11 +126,13 @@ def frees_needed_room(store: Store, now_ms: int) -> bool:
     """Return whether memory is scarce, and an entry at `now_ms` would free keys or requests."""
     memory = store.memory
     is_short = memory.used > memory.pressure_limit
-    if (is_short or memory.are_many_keys(store.keys.size)) and store.keys.has_expired(now_ms):
+    if _are_keys_in_the_way(store) and store.keys.has_expired(now_ms):
+        return True
+    if _can_cut_keys_short(store, now_ms):
         return True
     needed_ms = _requests_needed_ms(store, now_ms)
     return is_short and (
-        store.requests.can_shrink(memory.retention_budget // _REQUESTS_PART, needed_ms)
+        store.requests.can_shrink(memory.retention_budget // REQUESTS_PART, needed_ms)
         or store.receipts.can_shrink(memory.retention_budget // _RECEIPTS_PART, needed_ms)
     )
 
@@ -163,7 +183,7 @@ def _trim_to_budget(store: Store, steps: int) -> None:
     )
     store.count_other_bytes()
     store.requests.shrink(
-        allowed_bytes(store, store.requests.size, _REQUESTS_PART), steps, needed_ms
+        allowed_bytes(store, store.requests.size, REQUESTS_PART), steps, needed_ms
     )
     store.count_other_bytes()
     allowed = allowed_bytes(store, memory.dead, _DEAD_PART)
@@ -320,6 +340,7 @@ def _drop_execution(store: Store, execution: Execution) -> None:
     state = execution.state
     if state is _DEAD:
         store.memory.dead -= execution.size
+        counts.dead_size -= execution.size
     else:
         store.memory.finished -= execution.size
     if state is _SUCCEEDED:

@@ -15,6 +15,7 @@ from librt.strings import BytesWriter, read_i64_le, write_i64_le
 from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.indexes.fifo import Fifo
+from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.sizes import string_bytes
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
@@ -35,12 +36,14 @@ class Remembered:
     The result is packed as 8-byte integers, because there are many and most are never read.
     """
 
-    __slots__ = ("_numbers", "key", "since_ms")
+    __slots__ = ("_numbers", "key", "queue", "since_ms")
 
-    def __init__(self, key: str, since_ms: int, numbers: bytes) -> None:
+    def __init__(self, key: str, since_ms: int, numbers: bytes, queue: str = "") -> None:
         self.key = key
         self.since_ms = since_ms
         self._numbers = numbers
+        self.queue = queue
+        """The queue whose share it takes, if any."""
 
     def numbers(self) -> list[int]:
         """Unpack the result."""
@@ -69,6 +72,7 @@ class RememberedRequest(Remembered):
         answer: list[Created],
         of_trigger: bool = False,
         checksum: int = 0,
+        queue: str = "",
     ) -> None:
         numbers = BytesWriter()
         for created in answer:
@@ -76,7 +80,7 @@ class RememberedRequest(Remembered):
             write_i64_le(numbers, status)
             write_i64_le(numbers, created.job)
             write_i64_le(numbers, created.nominal_ms)
-        super().__init__(key, since_ms, numbers.getvalue())
+        super().__init__(key, since_ms, numbers.getvalue(), queue)
         # Creates and triggers share one cache. These two tell a retry from another use of the id.
         self.of_trigger = of_trigger
         self.checksum = checksum
@@ -151,6 +155,7 @@ class DedupCache[R: Remembered]:
         self.total = 0
         """The sum of the weights held."""
         self.size = 0
+        self.size_by_queue: dict[str, int] = {}
 
     def __iter__(self) -> Iterator[R]:
         """Iterate over the current records, oldest first."""
@@ -173,7 +178,12 @@ class DedupCache[R: Remembered]:
         self._shards[hash(record.key) % _SHARDS][record.key] = record
         self._order.append(record)
         self.total += record.weight()
-        self.size += record.size()
+        self._count(record, record.size())
+
+    def _count(self, record: R, size: int) -> None:
+        self.size += size
+        if record.queue:
+            add_count(self.size_by_queue, record.queue, size)
 
     def trim(
         self, now_ms: int, window_ms: int, limit: int, steps: int, needed_ms: int = MAX_TIME_MS
@@ -204,7 +214,7 @@ class DedupCache[R: Remembered]:
     def _evict(self) -> None:
         oldest = self._order.take()
         self.total -= oldest.weight()
-        self.size -= oldest.size()
+        self._count(oldest, -oldest.size())
         shard = self._shards[hash(oldest.key) % _SHARDS]
         # The id may have been used again after its window, and the newer record must stay.
         if shard.get(oldest.key) is oldest:

@@ -4,7 +4,7 @@ A key is held either for a window after its create or until its job ends. Window
 keys, so keys are kept in one FIFO per power of two of the window, in creation order, and trimming
 looks only at the heads of those few queues. A key therefore stays in memory for at most twice its
 window, but lookups treat it as expired at the exact time. The lookup table is sharded, as in
-`dedup`.
+`dedup`. Keys with the default window have FIFOs of their own, for `cut_short`.
 
 A key held until its job ends is released with the job. It is still stored with the job afterwards,
 because replaying a dead letter must hold it again.
@@ -22,6 +22,7 @@ from zlib import crc32
 from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.indexes.fifo import Fifo
+from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.model.sizes import string_bytes
 
@@ -29,6 +30,7 @@ _SHARDS: Final = 64
 _KEY_BYTES: Final = 130
 _APP_BYTES: Final = 16
 _TENANT_BYTES: Final = 32
+_WINDOW_CLASSES: Final = 64
 _FINGERPRINT: Final = (1 << 60) - 1
 
 
@@ -47,7 +49,16 @@ class IdempotencyKey:
     It is held for `window_ms` from `since_ms` (the job's creation, in log time), or `UNTIL_ENDED`.
     """
 
-    __slots__ = ("fingerprint", "job", "name", "nominal_ms", "since_ms", "window_ms")
+    __slots__ = (
+        "fingerprint",
+        "has_default_window",
+        "job",
+        "name",
+        "nominal_ms",
+        "queue",
+        "since_ms",
+        "window_ms",
+    )
 
     def __init__(
         self,
@@ -57,6 +68,8 @@ class IdempotencyKey:
         job: int,
         nominal_ms: int,
         window_ms: int,
+        queue: str = "",
+        has_default_window: bool = False,
     ) -> None:
         self.name = name
         self.since_ms = since_ms
@@ -64,6 +77,10 @@ class IdempotencyKey:
         self.job = job
         self.nominal_ms = nominal_ms
         self.window_ms = window_ms
+        self.queue = sys.intern(queue)
+        """The queue whose share it takes; "" below `QUEUE_SHARES`, and if it has no window."""
+        self.has_default_window = has_default_window
+        """Whether its request has stated none. It is recorded together with `queue`."""
 
     def covering_job(self) -> int:
         """Return the job that a repeat of the submit gets."""
@@ -93,7 +110,14 @@ class OwnedKey(IdempotencyKey):
 
     def __init__(self, key: IdempotencyKey, app: str, tenant_digest: int) -> None:
         super().__init__(
-            key.name, key.since_ms, key.fingerprint, key.job, key.nominal_ms, key.window_ms
+            name=key.name,
+            since_ms=key.since_ms,
+            fingerprint=key.fingerprint,
+            job=key.job,
+            nominal_ms=key.nominal_ms,
+            window_ms=key.window_ms,
+            queue=key.queue,
+            has_default_window=key.has_default_window,
         )
         self._app = sys.intern(app)
         self._tenant_digest = tenant_digest
@@ -141,9 +165,9 @@ def short_fingerprint(fingerprint: bytes) -> int:
     return int.from_bytes(fingerprint) & _FINGERPRINT
 
 
-def window_class(window_ms: int) -> int:
+def window_class(window_ms: int, is_default: bool) -> int:
     """Return the number of the FIFO for keys with this window."""
-    return window_ms.bit_length()
+    return window_ms.bit_length() + (_WINDOW_CLASSES if is_default else 0)
 
 
 class IdempotencyKeys:
@@ -163,6 +187,7 @@ class IdempotencyKeys:
         """How many keys with a window are in memory."""
         self.size = 0
         """Their bytes. The other keys count as part of their jobs."""
+        self.size_by_queue: dict[str, int] = {}
         self.held = 0
         """How many keys are held until their job ends."""
         self.forgotten_ms = 0
@@ -217,7 +242,7 @@ class IdempotencyKeys:
         job ends takes precedence, then the key of the newest job; all others have expired.
         """
         self._name(record)
-        number = window_class(record.window_ms)
+        number = window_class(record.window_ms, record.has_default_window)
         order = self._orders.get(number)
         if order is None:
             order = Fifo[IdempotencyKey]()
@@ -226,11 +251,31 @@ class IdempotencyKeys:
             self._orders = dict(sorted([*self._orders.items(), (number, order)]))
         order.append(record)
         self.windowed += 1
-        self.size += key_bytes(record.name) + _owner_bytes(record)
+        self._count(record, 1)
+
+    def _count(self, record: IdempotencyKey, one: int) -> None:
+        size = one * (key_bytes(record.name) + _owner_bytes(record))
+        self.size += size
+        add_count(self.size_by_queue, record.queue, size)
 
     def has_expired(self, now_ms: int) -> bool:
         """Return whether `trim` would remove a key whose window has ended."""
         return any(len(order) and not order.oldest.holds(now_ms) for order in self._orders.values())
+
+    def has_overlong(self, now_ms: int, default_ms: int, max_ms: int) -> bool:
+        """Return whether `cut_short` would remove a key."""
+        for order in self._orders.values():
+            if len(order) and _is_overlong(order.oldest, now_ms, default_ms, max_ms):
+                return True
+        return False
+
+    def cut_short(self, now_ms: int, default_ms: int, max_ms: int, steps: int) -> None:
+        """Remove up to `steps` keys that outlast this default window, or this longest one."""
+        # Lookups go by a key's own window. So a setting that is raised again revives no key.
+        for order in self._orders.values():
+            while steps and len(order) and _is_overlong(order.oldest, now_ms, default_ms, max_ms):
+                self._forget(order)
+                steps -= 1
 
     def usual_window_ms(self) -> int:
         """Return the window of a key in the largest class; 0 if there is no key."""
@@ -255,9 +300,9 @@ class IdempotencyKeys:
     def replace_by_hash(self, record: IdempotencyKey) -> None:
         """Forget the text of a key with a window. It still recognises a repeat."""
         self._unname(record)
-        self.size -= key_bytes(record.name)
+        self._count(record, -1)
         record.name = _hashed(record.name)
-        self.size += key_bytes(record.name)
+        self._count(record, 1)
         self._name(record)
         self.has_hashes = True
 
@@ -299,7 +344,7 @@ class IdempotencyKeys:
     def _forget(self, order: Fifo[IdempotencyKey]) -> None:
         record = order.take()
         self.windowed -= 1
-        self.size -= key_bytes(record.name) + _owner_bytes(record)
+        self._count(record, -1)
         self._unname(record)
 
     def _unname(self, record: IdempotencyKey) -> None:
@@ -375,6 +420,10 @@ class IdempotencyKeys:
 
     def _is_held_by(self, record: IdempotencyKey) -> bool:
         return self._shards[hash(record.name) % _SHARDS].get(record.name) is record
+
+
+def _is_overlong(key: IdempotencyKey, now_ms: int, default_ms: int, max_ms: int) -> bool:
+    return key.since_ms + (default_ms if key.has_default_window else max_ms) <= now_ms
 
 
 def _hashed(name: KeyName) -> KeyName:

@@ -29,6 +29,8 @@ BULK_PART: Final = 16
 them, so with its own parts they must stay below `NEW_WORK_PCT`."""
 AUDIT_PART: Final = 32
 """The audit log may take the budget divided by this. The growth of the rest does not shrink it."""
+REQUESTS_PART: Final = 16
+"""Retention leaves the budget divided by this to the request ids of creates."""
 _DEBT_PART: Final = 6
 """Debts up to the budget divided by this do not count against new work."""
 

@@ -62,6 +62,8 @@ class QueueCounts:
     """The part of `scheduled` that waits for a checkpoint, or for the end of a snooze."""
     size: int = 0
     """The bytes of its unfinished executions and of its schedules."""
+    dead_size: int = 0
+    """The bytes of its dead letters in memory."""
     leased_to_workflows: int = 0
     """The part of `leased` that occupies no worker: occurrences whose workflows are running."""
     key_size: int = 0

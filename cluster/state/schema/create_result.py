@@ -39,7 +39,9 @@ class CreateStatus(enum.IntEnum):
     MERGED = 14
     """The submit was merged into the job that waits with its debounce key, which is returned."""
     WINDOWS_FULL = 15
-    """The memory budget has no room for another key with a window; nothing was created."""
+    """The queue has no room for another key with a window; nothing was created."""
+    OVER_ARCHIVE_SHARE = 16
+    """As in `ChangeStatus`."""
 
 
 # `acyclic` keeps these from the garbage collector, which is safe as they refer to no record.

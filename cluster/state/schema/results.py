@@ -131,6 +131,8 @@ class ChangeStatus(enum.IntEnum):
     """The queue has reached its share of `max_pending`, or of the memory budget."""
     DELETED = 20
     """A run puts its own schedule, after a delete of that schedule has cancelled the run."""
+    OVER_ARCHIVE_SHARE = 21
+    """The queue's dead letters and promised history have used up its share of the archive."""
 
 
 NO_ROOM = frozenset(
@@ -140,10 +142,11 @@ NO_ROOM = frozenset(
         ChangeStatus.OVER_QUOTA,
         ChangeStatus.OVER_PENDING_SHARE,
         ChangeStatus.OVER_MEMORY_SHARE,
+        ChangeStatus.OVER_ARCHIVE_SHARE,
     }
 )
 """The refusals that end when there is room again. `CreateStatus` and `TriggerStatus` have members
-with the same names.
+with the same names, for those that they can get.
 """
 
 

@@ -105,6 +105,8 @@ class KeyRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     merged_into: int = 0  # feature level 6
     app: str = ""  # feature level 23
     tenant_digest: int = 0  # feature level 23
+    queue: str = ""  # feature level 24
+    has_default_window: bool = False  # feature level 24
 
 
 # Unlike the others, it is stored as a map. Making it an array would break existing snapshots.
@@ -124,6 +126,7 @@ class RequestRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     answer: list[CreatedRecord]
     of_trigger: bool = False
     checksum: int = 0
+    queue: str = ""  # feature level 24
 
 
 class ClaimRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -2,6 +2,7 @@
 
 # Compiled with mypyc.
 
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import fields
 from typing import Any, Final
@@ -296,21 +297,40 @@ class SnapshotLoader(JobLoader):
 
     def _key(self, record: KeyRecord) -> None:
         # Keys expire from the front of one list per class of windows, so their order is state too.
-        place = window_class(record.window_ms), record.job
+        place = window_class(record.window_ms, record.has_default_window), record.job
         if not 0 < record.window_ms <= bounds.MAX_SETTING or place <= self._last_key:
             refuse("an idempotency key is out of order")
         self._past(record.since_ms)
         self._last_key = place
-        name, since_ms, fingerprint, job_id, nominal_ms, window_ms, merged_into, app, digest = (
-            msgspec.structs.astuple(record)
-        )
+        (
+            name,
+            since_ms,
+            fingerprint,
+            job_id,
+            nominal_ms,
+            window_ms,
+            merged_into,
+            app,
+            digest,
+            queue,
+            has_default_window,
+        ) = msgspec.structs.astuple(record)
         job = self._store.jobs.get(job_id)
         if job is not None:
             # Hold the same text as the job where they are equal, as after a create.
             within_queue = isinstance(name, tuple)
             of_job = key_name(job.idempotency_key, job.queue, within_queue=within_queue)
             name = of_job if name == of_job else name
-        key = IdempotencyKey(name, since_ms, fingerprint, job_id, nominal_ms, window_ms)
+        key = IdempotencyKey(
+            name=name,
+            since_ms=since_ms,
+            fingerprint=fingerprint,
+            job=job_id,
+            nominal_ms=nominal_ms,
+            window_ms=window_ms,
+            queue=queue,
+            has_default_window=has_default_window,
+        )
         if merged_into:
             key = MergedKey(key, merged_into, app, digest)
         elif app or digest:
@@ -327,7 +347,12 @@ def _request(record: RequestRecord) -> RememberedRequest:
     answer = [Created(one.status, one.job, one.nominal_ms) for one in record.answer]
     try:
         return RememberedRequest(
-            record.key, record.since_ms, answer, record.of_trigger, record.checksum
+            key=record.key,
+            since_ms=record.since_ms,
+            answer=answer,
+            of_trigger=record.of_trigger,
+            checksum=record.checksum,
+            queue=sys.intern(record.queue),
         )
     except ValueError:
         refuse(f"the stored result of request {record.key!r} is invalid")

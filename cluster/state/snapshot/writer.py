@@ -97,8 +97,11 @@ def _key_fields(former: _FormerKeys, key: IdempotencyKey) -> tuple[Any, ...]:
     name, since_ms = former.get(key.job) or (key.name, key.since_ms)
     fields = name, since_ms, key.fingerprint, key.job, key.nominal_ms, key.window_ms
     merged_into = key.covering_job() if isinstance(key, MergedKey) else 0
+    owner = key.app(), key.tenant_digest()
+    if key.queue:
+        return (*fields, merged_into, *owner, key.queue, key.has_default_window)
     if key.app() or key.tenant_digest():
-        return (*fields, merged_into, key.app(), key.tenant_digest())
+        return (*fields, merged_into, *owner)
     return (*fields, merged_into) if merged_into else fields
 
 
@@ -112,6 +115,8 @@ def _place(stopped_ms: dict[int, int], ended: Execution | EndedJob) -> tuple[int
 def _request_fields(request: RememberedRequest) -> tuple[Any, ...]:
     answer = [CreatedRecord(one.status, one.job, one.nominal_ms) for one in request.answer()]
     fields: tuple[Any, ...] = (request.key, request.since_ms, answer, request.of_trigger)
+    if request.queue:
+        return (*fields, request.checksum, request.queue)
     return (*fields, request.checksum) if request.checksum else fields
 
 

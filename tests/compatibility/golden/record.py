@@ -413,6 +413,14 @@ class Recorder:
             action = operations.ActOnExecution(one.job.id, one.nominal_ms, kind)
             self.apply(self.entries[-1][0] + 1, [action])
 
+    def record_full_archive(self) -> None:
+        """Append a request of which only one queue's job is refused."""
+        jobs = [NewJob(queue, b"\xc0", idempotency_key=queue) for queue in ("full", "other")]
+        create = operations.WithFullArchive(("full",), CreateJobs("full archive", jobs))
+        self.apply(self.entries[-1][0] + 1, [operations.SetBudget(Budget()), create])
+        assert "full" not in self.machine.queues
+        assert "other" in self.machine.queues
+
     def record_tenants(self) -> None:
         """Append claims of tenants that are paused or at their limit, and of a job without one."""
         options = Options(limits=(LimitUse("seats", PER_TENANT),))
@@ -1438,6 +1446,7 @@ def main() -> None:
     recorder.record_compaction()
     recorder.record_backups()
     recorder.record_single_actions()
+    recorder.record_full_archive()
     recorder.record_tenants()
     recorder.record_cluster_pause()
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)

@@ -112,8 +112,8 @@ RULES = (
         "held-keys-without-bound",
         "Keys that are held until their jobs end are bounded.",
         f"{JOBS}::create",
-        "if key_rule is not None and key_rule.until_ended and not can_hold_keys(store, 1):",
-        "if False:",
+        "not budget.can_hold_keys(store, queue, 1)",
+        "False",
         ["test_unique_key_beyond_the_held_key_limit_is_rejected_as_keys_full"],
     ),
     Mutant(
@@ -191,10 +191,10 @@ RULES = (
     Mutant(
         "stream-ignores-the-quota",
         "Items count against the limit of their queue.",
-        f"{STREAMS}::_add_if_room",
+        f"{STREAMS}::_take_room",
         "fits = backpressure.take_room(store, execution, size)",
         "pass",
-        ["test_without_memory_in_the_cluster_the_job_fails_and_no_function_runs_again"],
+        ["test_a_stream_that_waits_for_memory_goes_on_when_there_is_more"],
     ),
     Mutant(
         "small-streams-fill-the-budget",

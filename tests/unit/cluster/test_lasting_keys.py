@@ -115,7 +115,7 @@ def test_workflow_with_a_new_key_is_refused_when_keys_have_filled_the_budget(dri
     assert driver.apply(op.CreateWorkflow(driver.upload(steps("a")))).status is ChangeStatus.CREATED
 
 
-def test_endless_chain_of_keyed_follow_ups_stops_at_the_whole_budget(driver):
+def test_endless_chain_of_keyed_follow_ups_leaves_room_for_other_queues(driver):
     create(driver, keyed("link-0000"))
     for number in range(1, BUDGET // 100):
         ((_, (execution,)),) = driver.machine.pending.upto(driver.now_ms)
@@ -124,7 +124,8 @@ def test_endless_chain_of_keyed_follow_ups_stops_at_the_whole_budget(driver):
         if result is not ItemResult.ACCEPTED:
             break
     assert result.subject == workflows.KEY_WINDOWS
-    assert 0.99 * BUDGET < driver.machine.memory.used <= BUDGET
+    assert driver.machine.keys.size > 0.75 * BUDGET
+    assert create(driver, keyed("order-7", "other")).status is CREATED
 
 
 def test_a_million_keys_fit_the_budget_of_a_node_with_2_gib():
@@ -175,13 +176,13 @@ def test_receipts_of_writes_that_cannot_be_refused_stay_within_the_budget(driver
         assert driver.machine.memory.used <= BUDGET
 
 
-async def test_attention_list_warns_long_before_the_refusal_that_names_the_window():
+async def test_attention_list_warns_long_before_the_refusal_that_names_the_queue():
     async with VirtualCluster() as cluster:
         client = cluster.client()
         await cluster._node.group.commit.propose(op.SetBudget(Budget(BUDGET)))
         create_expiring = partial(client.create, queue="q", expires_after_ms=1)
         warnings = []
-        with pytest.raises(Overloaded, match="its window, which for most is 24 hours"):  # noqa: PT012
+        with pytest.raises(Overloaded, match="'q' has no room for another idem"):  # noqa: PT012
             for number in range(1_000):
                 await create_expiring(idempotency_key=f"{number:0255}")
                 await cluster.advance(seconds=10)
@@ -190,6 +191,7 @@ async def test_attention_list_warns_long_before_the_refusal_that_names_the_windo
                     warnings += [(number, x.detail) for x in found if "keys" in x.title]
         assert 0 < warnings[0][0] < 0.6 * number
         assert "24 hours" in warnings[0][1]
+        assert "Queue 'q' has the most" in warnings[0][1]
         large = {"a": NewStep(queue="q", payload="x" * 50_000)}
         with pytest.raises(Overloaded, match="its window"):
             await client.create_workflow(large)

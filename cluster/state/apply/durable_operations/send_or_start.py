@@ -99,7 +99,11 @@ def _deliver(store: Store, operation: SendOrStart, message: Message) -> Created 
     written = checkpoints.send_message(store, send, by_key=message.by_key)
     if written.status is not WriteStatus.STORED:
         return written
-    if key.window_ms != UNTIL_ENDED and key.job == job.id and jobs.can_hold_keys(store, 1):
+    if (
+        key.window_ms != UNTIL_ENDED
+        and key.job == job.id
+        and budget.can_hold_keys(store, job.queue, 1)
+    ):
         # Its window may end before the job does, and the next message would start a second one.
         held = IdempotencyKey(
             name=key.name,
@@ -131,10 +135,13 @@ def _start(
     if (no_capacity := budget.capacity_refusal(store, new.queue, requires)) is not None:
         return Created(CreateStatus[no_capacity.status.name], 0, 0)
     # A successor takes over its predecessor's key, so the number of held keys does not grow.
-    if predecessor is None and not jobs.can_hold_keys(store, 1):
-        return Created(CreateStatus.KEYS_FULL, 0, 0)
+    if predecessor is None and not budget.can_hold_keys(store, new.queue, 1):
+        return Created(CreateStatus.KEYS_FULL, 0, 0, queue=new.queue)
     size = new_job_bytes(new) + TABLE_BYTES + 2 * RECORD_BYTES + message_bytes(message)
-    if (refusal := budget.refusal(store, new.queue, 1, size)) is not None:
+    refusal = budget.refusal(store, new.queue, 1, size)
+    if refusal is None:
+        refusal = budget.refusal_for_leftovers(store, new.queue)
+    if refusal is not None:
         return Created(CreateStatus[refusal.name], 0, 0, queue=new.queue)
     # The job would be skipped as it is created, and the accepted message lost with it.
     if _expires_at_once(store, new):

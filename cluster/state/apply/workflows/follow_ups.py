@@ -16,7 +16,7 @@ from timeball.cluster.state.apply import budget, jobs, leases
 from timeball.cluster.state.apply.durable.backpressure import note_follow_ups, refusal_of_follow_ups
 from timeball.cluster.state.apply.workflows.graphs import take_graph
 from timeball.cluster.state.apply.workflows.lifecycle import add_subgraph, note_run, start_workflow
-from timeball.cluster.state.indexes.idempotency_keys import KeyName, key_bytes, short_fingerprint
+from timeball.cluster.state.indexes.idempotency_keys import KeyName, short_fingerprint
 from timeball.cluster.state.indexes.workflows import step_event
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.previous_success import previous_success_of
@@ -113,10 +113,9 @@ def _refusal_of_jobs(
                 return WorkflowResult(ChangeStatus.TAKEN, 0, new.idempotency_key)
         elif new.key_rule is not None and new.key_rule.until_ended:
             more_held += 1
-            if not jobs.can_hold_keys(store, more_held):
+            if not budget.can_hold_keys(store, new.queue, more_held):
                 return WorkflowResult(ChangeStatus.FULL, 0, workflows.KEYS)
-        # Accepted work may use the whole budget. No more, as an endless chain needs no other room.
-        elif store.level >= feature_levels.LASTING_KEYS and not store.memory.fits(key_bytes(name)):
+        elif not budget.has_room_for_key(store, new.queue, name, is_follow_up=True):
             return WorkflowResult(ChangeStatus.FULL, 0, workflows.KEY_WINDOWS)
         fingerprints[name] = short_fingerprint(new.fingerprint)
     return None

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from typing import Final
 
 from timeball.cluster.state.apply import budget, notification_counts, unused_keys
-from timeball.cluster.state.apply.budget import has_room_for_key
 from timeball.cluster.state.apply.jobs import key_of_tenant
 from timeball.cluster.state.apply.retention import (
     allowed_bytes,
@@ -84,14 +83,27 @@ def create_workflow(store: Store, operation: CreateWorkflow) -> WorkflowResult:
     refusal = refusal_of_graph(store, graph)
     if refusal is not None:
         return refusal
+    for queue in sorted(graph.queues):
+        if (status := budget.refusal_for_leftovers(store, queue)) is not None:
+            return WorkflowResult(status, 0, queue)
     name = (_KEY_SPACE + operation.key_scope, key)
-    if key and not has_room_for_key(store, name):
+    queue = budget.charged_queue(store, graph.steps[0].job.queue)
+    if key and not budget.has_room_for_key(store, queue, name):
         return WorkflowResult(ChangeStatus.FULL, 0, workflows.KEY_WINDOWS)
     workflow = start_workflow(store, graph, operation.name)
     if key:
         # A window of 0 would mean that the key is held until a job ends.
         window_ms = store.settings.idempotency_window_ms or 1
-        record = IdempotencyKey(name, store.log_time_ms, fingerprint, workflow.id, 0, window_ms)
+        record = IdempotencyKey(
+            name=name,
+            since_ms=store.log_time_ms,
+            fingerprint=fingerprint,
+            job=workflow.id,
+            nominal_ms=0,
+            window_ms=window_ms,
+            queue=queue,
+            has_default_window=bool(queue),
+        )
         store.keys.add(OwnedKey(record, "", digest_of_tenant(tenants)) if tenants else record)
     return WorkflowResult(ChangeStatus.CREATED, workflow.id)
 

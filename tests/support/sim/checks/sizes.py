@@ -41,7 +41,7 @@ def sizes_add_up(machine: StateMachine) -> bool:
     store, memory = machine._store, machine.memory
     unfinished: Counter[str] = Counter()
     finished = sum(one.job.size for one in store.finished if isinstance(one, EndedJob))
-    dead = 0
+    dead: Counter[str] = Counter()
     kinds = {}
     for job in store.jobs.newest_first():
         if job.size != job_bytes(job):
@@ -51,7 +51,7 @@ def sizes_add_up(machine: StateMachine) -> bool:
         for execution in store.executions_of(job):
             size = execution_bytes(execution)
             if execution.state is ExecutionState.DEAD:
-                dead += size
+                dead[job.queue] += size
             elif execution.state in TERMINAL:
                 finished += size
             else:
@@ -62,8 +62,9 @@ def sizes_add_up(machine: StateMachine) -> bool:
         keys[job.queue] += key_bytes(job.partition, job.options)
     jobs = unfinished.total() + keys.total()
     return (
-        (memory.jobs, memory.finished, memory.dead) == (jobs, finished, dead)
+        (memory.jobs, memory.finished, memory.dead) == (jobs, finished, dead.total())
         and Counter({name: counts.key_size for name, counts in store.queues.items()}) == keys
+        and Counter({name: counts.dead_size for name, counts in store.queues.items()}) == dead
         and Counter(totals(machine)["queues"]) == unfinished
         and sum(usage.jobs for usage in memory.held.values()) == machine.workflows.held
     )

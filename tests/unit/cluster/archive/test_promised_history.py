@@ -157,8 +157,8 @@ async def test_new_jobs_are_refused_before_promised_records_fill_the_archive(his
 
     ids, severities, refusal = await fill(nodes, error, "mail")
 
-    assert "archive of node a is full" in str(refusal)
-    assert "Retry or purge dead letters" in str(refusal)
+    assert "queue 'mail' has reached its share of the archive" in str(refusal)
+    assert "retry or purge that queue's dead letters" in str(refusal)
     assert (severities[0], severities[-1]) == ("warning", "critical")
     assert [f"{job}-{nominal_ms}" for job, nominal_ms in await nodes.found()] == ids
     assert 0.7 * MIB < nodes.archive().status().bytes <= MIB
@@ -203,13 +203,13 @@ async def test_a_full_archive_takes_many_steps_from_an_accepted_job_but_no_workf
     await fill(nodes, "Boom", "mail")
     client = nodes.client(timeout_ms=500)
     # They exceed one entry, so they are uploaded as a draft.
-    steps = {f"s{n}": NewStep(queue="next", payload="x" * 1_000) for n in range(500)}
-    with pytest.raises(Overloaded, match="archive of node a is full"):
+    steps = {f"s{n}": NewStep(queue="mail", payload="x" * 1_000) for n in range(500)}
+    with pytest.raises(Overloaded, match="'mail' has reached its share of the archive"):
         await client.create_workflow(steps)
 
     (lease,) = (await client.claim(worker="w", queue="accepted", wait_ms=1_000)).executions
     await client.complete([Success(lease.execution_id, lease.token, steps=steps)])
-    assert await nodes.finish(queue="next")
+    assert await nodes.finish(queue="mail")
 
 
 @pytest.mark.parametrize(

@@ -442,7 +442,7 @@ def test_idempotency_key_record_has_the_documented_size(log):
     (job,) = log.create_all(keyed("k" * 36, fingerprint=bytes(range(100, 108))))
     (record,) = log.machine._store.keys
     kept = log.machine.job(job.job)
-    assert sys.getsizeof(record) <= 80
+    assert sys.getsizeof(record) <= 96
     for restarted in (False, True):
         if restarted:
             reloaded(log)
