@@ -31,7 +31,6 @@ class Scenario:
         self.applied: defaultdict[int, list[int]] = defaultdict(list)
         self.counts: Counter[str] = Counter()
         self.app = app = App("ordered", queue="ordered")
-        app.queue("ordered", max_concurrency_per_key=1)
         retry = Retry(max_attempts=100, backoff="fixed", initial_ms=100)
 
         async def apply(key: int, number: int) -> None:

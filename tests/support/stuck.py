@@ -261,6 +261,7 @@ async def key_held_by_dead(site):
     await site.submit(**ordered)
     (lease,) = (await site.client.claim(worker="w", queue=QUEUE)).executions
     await site.client.fail([Failure(lease.execution_id, lease.token, "E", non_retryable=True)])
+    await site.cluster.advance(2 * HOUR)  # a recent death is a finding of its own
     await site.start_worker()
     return await site.submit(**ordered)
 

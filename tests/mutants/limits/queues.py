@@ -4,6 +4,7 @@ from mutants.mutant import Mutant
 
 BY_COUNT = "test_max_concurrency_limits_the_leases_of_a_queue"
 BY_KEY = "test_max_concurrency_per_key_limits_the_leases_of_each_key"
+DEAD_HOLDER = "test_a_dead_letter_keeps_its_key_and_its_replay_goes_first"
 LEASES = "cluster/state/apply/leases.py"
 QUEUES = "cluster/state/apply/queues.py"
 METER = "cluster/state/model/rate_meter.py::RateMeter"
@@ -83,9 +84,41 @@ RULES = (
         "keys-have-no-limit",
         "A concurrency key has at most max_concurrency_per_key leases at a time.",
         f"{QUEUES}::admit",
-        "if per_key and",
+        "if has_limited_key(store, job) and",
         "if False and",
         [BY_KEY],
+    ),
+    Mutant(
+        "keys-have-no-default-limit",
+        "A concurrency key has a limit of one, unless its queue states another.",
+        "cluster/state/store.py::Store.key_limit",
+        "return 1 if",
+        "return 0 if",
+        [RANDOM],
+    ),
+    Mutant(
+        "a-dead-letter-frees-its-key",
+        "A dead letter keeps the key that it held.",
+        f"{APPLY}/executions.py::finish",
+        "_hold_key_while_dead(store, execution)",
+        "pass",
+        [DEAD_HOLDER],
+    ),
+    Mutant(
+        "a-replayed-holder-goes-last",
+        "The replay of a dead letter that holds its key goes first.",
+        f"{APPLY}/executions.py::_keeps_key",
+        "in store.durable.keys.dead",
+        "in ()",
+        [DEAD_HOLDER],
+    ),
+    Mutant(
+        "a-purge-wakes-no-job",
+        "The purge of a dead letter lets the next job of its key start.",
+        f"{QUEUE_LIMITS}::QueueLimits.applied",
+        "gates.key_changed(queue, key)",
+        "pass",
+        ["test_key_stays_held_when_its_letter_has_expired_and_a_purge_frees_it"],
     ),
     Mutant(
         "a-key-is-not-freed",

@@ -27,6 +27,7 @@ from support.sim.mixed.draws import APP, BATCH_SIZE, ENTITIES, KEYS, LIMITS, Pro
 from support.sim.mixed.programs import UNDO
 from timeball.client import ExecutionContext, messages
 from timeball.client.worker.lease import ONLY_START
+from timeball.cluster.state.apply.retention import RETENTION
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import (
@@ -39,6 +40,7 @@ from timeball.cluster.state.model.records import (
     retry_of,
 )
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus
+from timeball.cluster.state.schema.feature_levels import DEAD_HOLDS
 
 _LOST = (Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)
 _EXPECTED_ERRORS = {
@@ -67,6 +69,7 @@ class Tracked:
     is_rewound: bool = False
     """An operator has asked for its steps to run again."""
     holds_key: bool = False
+    is_step: bool = False
 
     @property
     def job_id(self) -> str:
@@ -131,6 +134,8 @@ class MixedChecker:
         """Grows when an execution gets further than it has been."""
         self._index = 0
         self._unfinished: dict[str, Tracked] = {}
+        self._dead_holders: dict[str, Tracked] = {}
+        """The dead letters that must keep new work of their keys from beginning."""
         self._done_once: set[tuple[str, str]] = set()
         self._charges: dict[tuple[str, str], tuple[Tracked, str]] = {}
 
@@ -142,7 +147,13 @@ class MixedChecker:
 
     def has_work(self) -> bool:
         has_workflows = any(map(self.state.workflows.oldest_of, MIXED_QUEUES))
-        return bool(self._unfinished or has_workflows or self.reactions.are_pending(self.state))
+        has_reactions = self.reactions.are_pending(self.state)
+        return bool(self._unfinished or has_workflows or has_reactions or self.held_by_dead())
+
+    def held_by_dead(self) -> list[str]:
+        """Return the ids of the dead letters for which the cluster keeps a key."""
+        holds = self.state.durable.keys.dead.items()
+        return [f"{job}-{at_ms}" for (job, at_ms), hold in holds if hold.queue in MIXED_QUEUES]
 
     # --- what clients and tasks report ---------------------------------------------------------
 
@@ -215,6 +226,10 @@ class MixedChecker:
         }
         # One entry may cancel a child and resume it with its parent. It gives up its key then.
         cancelled = {f"{x[3]}-{x[4]}" for x in applied.events if x[0] == EventKind.CANCELLED}
+        for event in applied.events:
+            is_purged = event[0] == EventKind.PURGED and event[-1] != RETENTION
+            if is_purged or event[0] == EventKind.REPLAYED:
+                self._dead_holders.pop(f"{event[3]}-{event[4]}", None)
         for run in runs:
             run.holds_key &= run.id not in cancelled
             self.requests.follow(run)
@@ -231,6 +246,7 @@ class MixedChecker:
             elif (step := self.state.workflows.steps_by_job.get(one.job.id)) and _is_root(*step):
                 work = f"workflow {step[0].workflow.id}"
             self.runs[name] = Tracked(name, one, work, parent)
+            self.runs[name].is_step = one.job.id in self.state.workflows.steps_by_job
             options = {k: v for k, v in msgspec.structs.asdict(one.job.options).items() if v}
             self.around.log("job", self.runs[name], work, options, self.runs[name].payload)
         self.runs[name].execution = one
@@ -244,6 +260,10 @@ class MixedChecker:
         run.token = one.token
         if one.table is not None and UNDO in one.table.checkpoints:
             self._forget_charges(run)
+        if one.state is not ExecutionState.DEAD:
+            self._dead_holders.pop(run.id, None)  # its worker's success may come late
+        elif run.holds_key and one.job.options.hold_key is True and self.state.level >= DEAD_HOLDS:
+            self._dead_holders[run.id] = run
         if one.finished_ms or one.job.queue != MIXED_QUEUES[0]:
             run.holds_key = False
         elif run.started_token == one.token and one.token in self.state.leased:
@@ -281,6 +301,18 @@ class MixedChecker:
             has_key = its.job.options.concurrency_key == job.options.concurrency_key
             if is_new_work and other.holds_key and has_key and its.job.queue == job.queue:
                 self._violated(f"key_held: {run} begins while {other} holds its key")
+        for dead in list(self._dead_holders.values()) if is_new_work else ():
+            if dead.execution.job.options.concurrency_key != job.options.concurrency_key:
+                continue
+            if self._may_be_replaced(dead):
+                del self._dead_holders[dead.id]
+            else:
+                self._violated(f"key_held: {run} begins while the dead {dead} holds its key")
+
+    def _may_be_replaced(self, dead: Tracked) -> bool:
+        """A continuation, and the new job of a retried step, take over a dead letter's key."""
+        is_retried = dead.is_step and dead.execution.job.id not in self.state.workflows.steps_by_job
+        return is_retried or bool(self.state.continuation_of(dead.execution))
 
     def _check_end(self, run: Tracked) -> None:
         one, options = run.execution, run.execution.job.options

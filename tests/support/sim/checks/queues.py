@@ -17,8 +17,9 @@ from support.sim.limits import Quota
 from timeball.client import messages
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.records import Execution, Outcome
+from timeball.cluster.state.schema.feature_levels import ONE_PER_KEY
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, decode_entry
-from timeball.cluster.state.schema.settings import RateLimit
+from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, RateLimit
 
 QUEUES = ("even", "odd")
 MEAN_PAUSE_S = 1.2
@@ -99,6 +100,7 @@ class LimitsChecker:
         self._with_window: set[str] = set()
         self._changes = 0
         self._were_idle: set[Execution] = set()
+        self._level = 0
 
     def find_violations(
         self, state: StateMachine, index: int, entry: bytes, applied: ApplyResult
@@ -118,11 +120,12 @@ class LimitsChecker:
             if token // NUMBERED_PER_ENTRY == index and not execution.job.options.workflow:
                 granted[execution.job.queue].append(execution)
         for queue, new in granted.items():
-            if queue in state.configured and queue not in applied.queues:
+            if queue not in applied.queues:
                 self.examined += len(new)
                 for complaint in self._judge(state, queue, new):
                     yield f"limits: {queue}: {complaint}"
         self._were_idle = {one for one in state.leased.values() if one.is_idle}
+        self._level = state.level
 
     def _follow_changes(self, state: StateMachine, queues: list[str]) -> None:
         """Forget the starts of changed queues. A window must also hold across its change."""
@@ -139,7 +142,8 @@ class LimitsChecker:
             self._granted.pop(queue, None)
 
     def _judge(self, state: StateMachine, queue: str, new: list[Execution]) -> Iterator[str]:
-        settings = state.configured[queue].settings
+        configured = state.configured.get(queue)
+        settings = DEFAULT_QUEUE_SETTINGS if configured is None else configured.settings
         of_queue = (one for one in state.leased.values() if one.job.queue == queue)
         of_queue = (one for one in of_queue if not one.job.options.workflow)  # only its steps count
         # An idle lease may have returned, or been made active, later in the same entry.
@@ -149,7 +153,8 @@ class LimitsChecker:
             yield f"{len(new)} are handed out while it is paused"
         if 0 < settings.max_concurrency < len(held):
             yield f"{len(held)} are leased, and {settings.max_concurrency} may be"
-        most = settings.max_concurrency_per_key
+        # The entry that raises the level may have granted its leases before that.
+        most = settings.max_concurrency_per_key or int(self._level >= ONE_PER_KEY)
         for key in {one.job.options.concurrency_key for one in new} - {""}:
             if 0 < most < keys[key]:
                 yield f"{keys[key]} of key {key} are leased, and {most} may be"

@@ -79,6 +79,7 @@ class Director(DurableClient):
     def __init__(self, checker: DurableChecker, name: str, rng: random.Random, pause_s: float):
         super().__init__(checker, name, rng)
         self._run: Run
+        self._holds_key = False
         self._stored: list[messages.NewMessage] = []
         self._refused: messages.NewMessage | None = None
         """It came while the execution was dead. A delayed attempt may still store it."""
@@ -97,6 +98,9 @@ class Director(DurableClient):
             except Gone:
                 self.checker.counts["removed"] += 1
                 await self._cancel_orphans()
+                if self._holds_key:  # as a dead letter, it would stop the other directors
+                    body = messages.Purge([self._run.execution_id])
+                    await self.insist("POST", "/v1/dead/purge", messages.PurgeAnswers, body)
         self.ended.set()
 
     async def _start(self) -> int | None:
@@ -109,7 +113,8 @@ class Director(DurableClient):
             endless = Program(label, [[Step("receive", message="never")]], may_die=False)
             program.stages[rng.randrange(2)].append(Step("call", child=endless))
             cancel_ms = self.around.true_ms() + rng.randint(0, 4_000)
-        key = {"concurrency_key": "k", "hold_key": True} if await self._may_hold_key() else {}
+        self._holds_key = await self._may_hold_key()
+        key = {"concurrency_key": "k", "hold_key": True} if self._holds_key else {}
         if rng.random() < (DEADLINE_SHARE if cancel_ms is None else 0.5):
             key, cancel_ms = {**key, "deadline_ms": rng.randint(1, 4_000)}, None
         job = job_of(program, idempotency_key=label, limits=self.around.limit_uses(), **key)

@@ -78,7 +78,7 @@ OPTIONS: dict[str, Callable[[random.Random], Any]] = {
         Debounce("mixed", delay_ms=300, max_wait_ms=800, per=("program.key",)),
     ),
     "concurrency_key": _one_of(*KEYS),
-    "hold_key": _one_of(True, True, False),
+    "hold_key": _one_of(True, "until_dead", False),
     "requires": _one_of([TAG]),
     "tags": _one_of(["red"], ["red", "blue"]),
     "cleanup_timeout_ms": _one_of(1_000, 8_000),

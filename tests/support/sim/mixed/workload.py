@@ -30,7 +30,7 @@ from timeball.cluster.dispatch.recurring import catchup
 from timeball.cluster.state.apply.waits import wait_of
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.schema.durable import Checkpoint
-from timeball.cluster.state.schema.feature_levels import SERVED_LEVEL
+from timeball.cluster.state.schema.feature_levels import DEAD_HOLDS, SERVED_LEVEL
 
 STALL_S = 30.0
 """Once faults have ended, some job must get further within this time."""
@@ -46,6 +46,7 @@ class MixedWorkload:
     world = None
 
     _has_tenants = False
+    _knows_until_dead = False
     """Set once, before the first job: a replay must draw what its run has drawn."""
 
     def __init__(self, around: Environment, seed: int, places: Iterable[Place]) -> None:
@@ -96,6 +97,8 @@ class MixedWorkload:
         if not self._has_tenants:
             without = (*without, "tenant")
         options = self.mix.job_options(rng, without, depth)
+        if options.get("hold_key") == "until_dead" and not self._knows_until_dead:
+            options["hold_key"] = True  # which means the same before the upgrade
         task = self.hosts[0].app.tasks["batched" if "batch" in options else "single"]
         return task.with_options(**options), self.mix.program(rng, depth)
 
@@ -143,6 +146,7 @@ class MixedWorkload:
 
     async def _configure(self) -> bool:
         """Return whether the queues and limits were set before the end of the faults."""
+        # Before an upgrade, the limit has to be stated.
         update = partial(self.client.update_queue, max_concurrency_per_key=1)
         quotas = {"max_bytes": self.mix.max_bytes, "max_pending": self.mix.max_pending}
         while not self.around.honest:
@@ -155,6 +159,7 @@ class MixedWorkload:
                 await update(MIXED_QUEUES[1], rate_limit=RATE)
                 if all(limit.name in self.checker.state.limits.definitions for limit in LIMITS):
                     self._has_tenants = self.around.knows_tenants()
+                    self._knows_until_dead = self.checker.state.level >= DEAD_HOLDS
                     return True
         return False
 
@@ -232,6 +237,8 @@ class MixedWorkload:
         for queue in MIXED_QUEUES:
             if queue in state.configured and state.configured[queue].settings.state != "active":
                 yield partial(client.resume_queue, queue)
+        for execution_id in self.checker.held_by_dead():
+            yield partial(client.purge, (execution_id,))
         for version in state.draining_versions:
             if version.startswith(APP):
                 yield partial(client.resume_version, version)
