@@ -87,8 +87,11 @@ async def test_each_way_to_be_stuck_is_reported_everywhere(site, cause):
         assert cause.remedy in text
     label = {"cause": cause.label}
     alert = {"alertname": "TimeballQueueStuck", "severity": cause.severity, "remedy": cause.remedy}
+    alerts = [alert | label]
+    if cause is Cause.KEY_HELD_BY_DEAD:
+        alerts.append({"alertname": "TimeballDeadLetters", "severity": "warning"})
     await site.assert_queries(
-        {stuck.ALERTS: [alert | label], f"count by (cause) ({dashboard_query()})": [label]}
+        {stuck.ALERTS: alerts, f"count by (cause) ({dashboard_query()})": [label]}
     )
 
 
