@@ -288,7 +288,8 @@ class Declarations:
 def _declaration_size(declaration: Declaration) -> int:
     texts = (declaration.name, declaration.queue, declaration.module, declaration.fingerprint)
     pause = () if declaration.pause is None else (declaration.pause,)
-    return _DECLARATION_BYTES + sum(map(string_bytes, (*texts, *declaration.superseded, *pause)))
+    lists = (*declaration.superseded, *declaration.other_queues)
+    return _DECLARATION_BYTES + sum(map(string_bytes, (*texts, *lists, *pause)))
 
 
 class RowReceipts:

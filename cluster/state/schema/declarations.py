@@ -11,6 +11,7 @@ REMOVED = ""
 MAX_DECLARATIONS = 10_000
 MAX_STORE_USES = 2_000
 MAX_SUPERSEDED = 32
+MAX_OTHER_QUEUES = 16
 MAX_SUPERSEDED_LIMITS = 8
 MAX_FINGERPRINT_CHARS = 32
 MAX_MODULE_CHARS = 255
@@ -57,19 +58,25 @@ class Declaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether that move was no prune's, so that this queue may yet turn out to be a region."""
     app_queue: str = ""
     """The default queue of its app, which tells two deployments of one app apart (level 23)."""
+    other_queues: tuple[str, ...] = ()
+    """Other queues of the program that declares it (level 24). Two services may share the names of
+    their app and of a module, and then only their queues tell them apart.
+    """
 
     def stored(self) -> tuple[object, ...]:
         """Return the fields as snapshots store them: without the trailing defaults."""
         # Here and below, the same state must give the same bytes as in a release without these
         # fields.
         fields = msgspec.structs.astuple(self)
-        if self.app_queue:
+        if self.other_queues:
             return fields
-        if self.moved_to or self.may_move_back:
+        if self.app_queue:
             return fields[:-1]
+        if self.moved_to or self.may_move_back:
+            return fields[:-2]
         if self.resume_ms:
-            return fields[:-3]
-        return fields[:-5] if self.pause is None else fields[:-4]
+            return fields[:-4]
+        return fields[:-6] if self.pause is None else fields[:-5]
 
     def is_valid(self) -> bool:
         return (
@@ -77,6 +84,8 @@ class Declaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
             and 0 < len(self.queue) <= MAX_QUEUE_CHARS
             and len(self.module) <= MAX_MODULE_CHARS
             and max(len(self.moved_to), len(self.app_queue)) <= MAX_QUEUE_CHARS
+            and len(self.other_queues) <= MAX_OTHER_QUEUES
+            and all(len(each) <= MAX_QUEUE_CHARS for each in self.other_queues)
             and len(self.pause or "") <= MAX_REASON_CHARS
             and len(self.fingerprint) <= MAX_FINGERPRINT_CHARS
             and len(self.superseded) <= MAX_SUPERSEDED
