@@ -30,6 +30,9 @@ APP_HEADER = "timeball-app"
 ZONES_HEADER = "timeball-zones"
 """The time zones within each argument, as JSON. No stored hash may depend on it."""
 
+DEFAULTS_HEADER = "timeball-defaults"
+"""Names those arguments of a keyed call that equal their defaults, with spaces between them."""
+
 _PREFIX = "timeball-"
 _NAME = re.compile(r"[A-Za-z0-9_.:-]{1,64}")
 _CALL_KEYS = frozenset({"task", "headers", "types"})
@@ -109,8 +112,9 @@ def has_context(payload: object) -> bool:
     if not isinstance(payload, TaskCall):
         return False
     # The app counts too, because early releases have stored it in the payload, or not at all.
-    # So do the zones, which releases up to 0.25 have not sent.
-    return any(name in (APP_HEADER, ZONES_HEADER) or is_passed_on(name) for name in payload.headers)
+    # So do the zones and the defaults, which releases up to 0.25 have not sent.
+    own = (APP_HEADER, ZONES_HEADER, DEFAULTS_HEADER)
+    return any(name in own or is_passed_on(name) for name in payload.headers)
 
 
 def ignoring_headers[Job: NewJob](job: Job) -> Job:

@@ -324,7 +324,7 @@ def requests_state():
     reaction = Reaction("r", Options(task="ended", tags=("a",)), 9, "key", RetryPolicy(2), 500)
     for options in (
         Options(task="t", batch=Batch(5, 10, "key")),
-        Options(debounce=Debounce(b"digest", 10, 50, "key", ("user",))),
+        Options(debounce=Debounce(b"digest", 10, 50, "key", ("user",)), inherited=("priority",)),
         Options(limits=(LimitUse("api", "key", 2),)),
         Options(on_end=Reaction("q", Options(task="ended"))),
         Options(on_end=Reaction("q", Options(task="ended"), stated=("priority",))),

@@ -15,7 +15,7 @@ from timeball.cluster.state.apply import budget
 from timeball.cluster.state.apply.durable.tables import start_deadline
 from timeball.cluster.state.apply.queues import is_draining
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.records import NOT_RECORDED, Execution
+from timeball.cluster.state.model.records import NOT_RECORDED, Execution, Job
 from timeball.cluster.state.model.sizes import definition_bytes, string_bytes
 from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.create_result import CreateStatus
@@ -44,10 +44,21 @@ def refusal_of_merge(
     if not store.queues[job.queue].can_add_requirements(options.requires, store.level):
         return CreateStatus.TOO_MANY_REQUIREMENTS
     key = job.idempotency_key
-    growth = definition_bytes(new.payload, new.partition_key, key, policy, options, None) - job.size
+    _, partition_key = _placing(job, new)
+    growth = definition_bytes(new.payload, partition_key, key, policy, options, None) - job.size
     growth += string_bytes(new.tenant)
     refusal = budget.refusal(store, job.queue, 0, growth) if growth > 0 else None
     return None if refusal is None else CreateStatus[refusal.name]
+
+
+def _placing(job: Job, new: NewJob) -> tuple[int, str]:
+    """Return the priority and the partition key of a job after a merge.
+
+    What the submit has only inherited must not put the job behind others, such as an import's.
+    """
+    inherited = () if new.options is None else new.options.inherited
+    priority = max(job.priority, new.priority) if "priority" in inherited else new.priority
+    return priority, job.partition_key if "partition_key" in inherited else new.partition_key
 
 
 def merge(store: Store, execution: Execution, new: NewJob, policy: RetryPolicy) -> None:
@@ -68,8 +79,7 @@ def merge(store: Store, execution: Execution, new: NewJob, policy: RetryPolicy) 
     job.version += 1
     job.payload = new.payload
     job.retry = policy
-    job.priority = new.priority
-    job.partition_key = new.partition_key
+    job.priority, job.partition_key = _placing(job, new)
     job.tenant = new.tenant  # the digest covers it, but an edit may have changed it
     job.timeout_ms = new.timeout_ms
     job.options = options

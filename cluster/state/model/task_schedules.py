@@ -21,7 +21,7 @@ from timeball.cluster.state.schema.task_schedules import OWNER_PREFIX
 FAILURE: Final = "failure"
 """The reason of a pause by `pause_on_failure`."""
 # A new field of `Options` follows the task unless it is listed here.
-_NOT_SETTINGS = ("task", "app", "put", "workflow", "debounce", "expires_ms")
+_NOT_SETTINGS = ("task", "app", "put", "workflow", "debounce", "inherited", "expires_ms")
 """The fields of `Options` that a schedule does not take from its task's options."""
 
 

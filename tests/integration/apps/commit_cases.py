@@ -96,7 +96,8 @@ def import_orders() -> None:
     run.follow_up(confirm.step("before"))
     with rolled_back():
         run.follow_up(confirm.step("lost"))
-    with atomic():
+    with suppress(ZeroDivisionError), atomic():
+        transaction.on_commit(fail)  # the block has committed all the same
         with rolled_back():
             run.follow_up(confirm.step("lost"))
             run.add_steps(confirm.step("lost"))

@@ -520,6 +520,31 @@ async def test_tenants_own_job_keeps_its_key_after_that_of_the_first_tenant_is_f
         assert [x[0] for x in await placing(cluster.client(), "export")] == ["1", "2", "1"]
 
 
+async def test_inherited_values_do_not_set_a_debounced_job_back():
+    app = App("crm")
+
+    @app.task(name="reindex", debounce=Debounce(delay=HOUR, per="product"))
+    async def reindex(product: int) -> None: ...
+
+    @app.task(name="load")
+    async def load() -> None:
+        await reindex.aenqueue_many([(1,), (2,), (3,)])
+        await reindex.with_options(priority=1, partition_key="stated").aenqueue(4)
+        current_execution().follow_up(reindex.step(5))
+
+    async with VirtualCluster() as cluster, app.running():
+        for product, priority in [(1, 9), (2, 0), (4, 9), (5, 9)]:
+            await reindex.with_options(priority=priority).aenqueue(product)
+        await (await load.with_options(priority=2, partition_key="import").aenqueue()).result()
+        assert [x[1:] for x in await placing(cluster.client(), "reindex")] == [
+            (9, ""),
+            (2, ""),
+            (1, "stated"),
+            (9, ""),
+            (2, "import"),
+        ]
+
+
 async def test_debounce_merges_only_within_a_tenant():
     async with VirtualCluster() as cluster:
         debounce = Debounce(key="all", delay=HOUR)
