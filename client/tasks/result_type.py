@@ -135,7 +135,8 @@ class ResultType:
             if has_timestamps:
                 types = _with_utc_offsets(types, result, kind, other_keys)
             with suppress(Exception):  # a codec is the user's code, and the work is done
-                types = msgspec.structs.replace(types, zones=zones_in(result))
+                if zones := zones_in(result):
+                    types = msgspec.structs.replace(types, zones=zones)
         # Most results need no types, and stay bare for readers in any language. One that happens to
         # look like a value with types is wrapped anyway, or its reader would unwrap it.
         if types == ResultTypes() and split_result(plain)[1] is None:

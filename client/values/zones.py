@@ -10,8 +10,7 @@ A `time` with a `ZoneInfo` has no offset, so it is listed under "".
 """
 
 import copy
-from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, time
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -84,32 +83,41 @@ def _zone_of(moment: datetime | time) -> str:
 
 
 def _by_offset(value: Any) -> dict[str, list[datetime | time]]:
-    found = defaultdict(list)
-    for moment in _moments_in(value):
+    moments: list[datetime | time] = []
+    _collect((value,), moments)
+    found: dict[str, list[datetime | time]] = {}
+    for moment in moments:
         if moment.tzinfo is not None or isinstance(moment, time):
-            found[f"{moment:%z}"].append(moment)
+            found.setdefault(f"{moment:%z}", []).append(moment)
     return found
 
 
-def _moments_in(value: Any) -> Iterator[datetime | time]:
-    if isinstance(value, datetime | time):
-        yield value
-        return
-    inner = [each for each in _parts_of(value) if type(each) not in _WITHOUT_TIMES]
-    found = (moment for each in inner for moment in _moments_in(each))
-    # A set's order differs between processes.
-    yield from sorted(found, key=str) if isinstance(value, set | frozenset) else found
+def _collect(values: Iterable[Any], moments: list[datetime | time]) -> None:
+    """Add the datetimes and times within the values. Most calls pay for this, so JSON is first."""
+    for value in values:
+        kind = type(value)
+        if kind in _WITHOUT_TIMES:
+            continue
+        if kind is list:
+            _collect(value, moments)
+        elif kind is dict:
+            _collect((*value, *value.values()), moments)
+        elif isinstance(value, datetime | time):
+            moments.append(value)
+        elif isinstance(value, set | frozenset):
+            start = len(moments)
+            _collect(value, moments)
+            moments[start:] = sorted(moments[start:], key=str)  # the same order in each process
+        else:
+            _collect(_parts_of(value), moments)
 
 
-def _parts_of(value: Any) -> Sequence[Any]:
-    kind = type(value)
-    if kind in _WITHOUT_TIMES:
-        return ()
+def _parts_of(value: Any) -> Iterable[Any]:
     if isinstance(value, dict):
-        return [*value, *value.values()]
-    if isinstance(value, list | tuple | set | frozenset):
-        return list(value)
-    if (codec := codecs.find(kind)) is not None:
+        return (*value, *value.values())
+    if isinstance(value, list | tuple):
+        return value
+    if (codec := codecs.find(type(value))) is not None:
         return [codec.encode(value)] if codec.app else ()
     # A private field that does not travel, such as a cache, may refer back to the record.
-    return [getattr(value, name, None) for name in field_names(kind) or () if name[0] != "_"]
+    return [getattr(value, name, None) for name in field_names(type(value)) or () if name[0] != "_"]
