@@ -25,12 +25,10 @@ def checked_zone(zone: str | tzinfo | None, app: str) -> str | None:
         name = normalized(CronRule("* * * * *", zone)).time_zone
         ZoneInfo(name)
     except InvalidRequest, OSError, TypeError, ValueError, ZoneInfoNotFoundError:
-        known = available_timezones()
-        if isinstance(zone, str) and not known:  # this host has no zone data, but the nodes do
-            return zone
         from timeball.client.definitions.cron_dialects import zone_suggestion  # slow to import
 
-        hint = zone_suggestion(zone, frozenset(known)) if isinstance(zone, str) else ""
+        known = frozenset(available_timezones())
+        hint = zone_suggestion(zone, known) if isinstance(zone, str) else ""
         raise ValueError(
             f"app {app!r}: time_zone takes a name such as 'Europe/Berlin', got {zone!r}{hint}"
         ) from None

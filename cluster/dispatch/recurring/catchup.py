@@ -130,32 +130,68 @@ def adjustment(job: Job, now_ms: int) -> Adjustment | None:
     return Adjustment(job.id, job.version, recurrence.planned_ms, to_ms) if to_ms else None
 
 
+def earlier_adjustment(job: Job, now_ms: int) -> Adjustment | None:
+    """Return the change if new zone data gives the planned occurrence an earlier time.
+
+    It needs the feature level `EARLIER_ZONE_TIMES`, and applies only if `adjustment` finds nothing.
+    """
+    recurrence = job.recurrence
+    assert recurrence is not None
+    if not _has_zoned_plan(job, recurrence):
+        return None
+    at_ms = recurrence.planned_ms
+    after_ms = max(recurrence.passed_ms, job.created_ms, at_ms - _MAX_ZONE_SHIFT_MS - 1)
+    try:
+        to_ms: int = _shared_first_after(recurrence.timetable, after_ms) or 0
+    except TimetableError:  # the step parks the timetable
+        return None
+    # At a time that has passed, the catch-up rule could drop the run. It runs late instead.
+    if _is_zone_shift(at_ms - to_ms) and to_ms + recurrence.offset_ms > now_ms:
+        return Adjustment(job.id, job.version, at_ms, to_ms)
+    return None
+
+
 def _shifted_by_zone(job: Job, recurrence: Recurrence) -> int:
     """Return the later time that new zone data gives the planned occurrence, or else 0.
 
     The timetable once named the planned time. If it no longer does, the nearest time that it names
-    is the same occurrence. An earlier one needs no change, because no step goes back to it.
+    is the same occurrence.
     """
+    if not _has_zoned_plan(job, recurrence):
+        return 0
     at_ms = recurrence.planned_ms
     timetable = recurrence.timetable
-    executions = job.executions
-    assert isinstance(executions, Runs)
-    # A position that has passed, or the time of an immediate run, need not be one that a rule
-    # names.
-    if not recurrence.has_zone or at_ms <= max(recurrence.passed_ms, job.created_ms):
-        return 0
     try:
         next_ms: int = _shared_first_after(timetable, at_ms) or 0
         shift_ms = next_ms - at_ms
-        # Only a few hours, in whole quarters, can be a change of a zone's offset.
-        if not 0 < shift_ms <= _MAX_ZONE_SHIFT_MS or shift_ms % _ZONE_STEP_MS:
+        if not _is_zone_shift(shift_ms):
             return 0
-        is_nearest = _shared_first_after(timetable, at_ms - shift_ms - 1) == next_ms
+        after_ms = at_ms - shift_ms
+        # An earlier time may be just as near. That does not count if it is the previous run's.
+        if recurrence.passed_ms + shift_ms != after_ms:
+            after_ms -= 1
+        is_nearest = _shared_first_after(timetable, after_ms) == next_ms
     except TimetableError:  # the step parks the timetable
         return 0
+    return next_ms if is_nearest else 0
+
+
+def _has_zoned_plan(job: Job, recurrence: Recurrence) -> bool:
+    """Whether the planned time is an occurrence that a rule with a zone may have named."""
+    at_ms = recurrence.planned_ms
+    # A position that has passed, or the time of an immediate run, need not be one that a rule
+    # names.
+    if not recurrence.has_zone or at_ms <= max(recurrence.passed_ms, job.created_ms):
+        return False
+    executions = job.executions
+    assert isinstance(executions, Runs)
     planned = executions.get(at_ms)
-    has_run = planned is not None and origin_of(planned) is _TIMETABLE
-    return next_ms if is_nearest and (has_run or recurrence.skipping_ms) else 0
+    return recurrence.skipping_ms > 0 or (planned is not None and origin_of(planned) is _TIMETABLE)
+
+
+def _is_zone_shift(shift_ms: int) -> bool:
+    """Only a few hours, in whole quarters, can be a change of a zone's offset."""
+    return 0 < shift_ms <= _MAX_ZONE_SHIFT_MS and shift_ms % _ZONE_STEP_MS == 0
 
 
 def undecided_occurrence(job: Job) -> Execution | None:

@@ -374,11 +374,17 @@ def _adjust(store: Store, item: Adjustment) -> AdvanceResult:
         # A repair of log time restores the pause from this, if a wrong clock has ended it.
         recurrence.resumed_ms = recurrence.resume_ms
         _resume(store, job, recurrence)
-    elif recurrence.moves and item.after_ms < item.to_ms <= bounds.MAX_TIME_MS:
+    elif recurrence.moves and _may_move_planned(store, recurrence, item.to_ms):
         _move_planned(store, job, recurrence, item.to_ms)
     else:
         return AdvanceResult.STALE
     return _MOVED
+
+
+def _may_move_planned(store: Store, recurrence: Recurrence, to_ms: int) -> bool:
+    if to_ms >= recurrence.planned_ms:
+        return recurrence.planned_ms < to_ms <= bounds.MAX_TIME_MS
+    return store.level >= feature_levels.EARLIER_ZONE_TIMES and to_ms > max(recurrence.passed_ms, 0)
 
 
 def _move_planned(store: Store, job: Job, recurrence: Recurrence, to_ms: int) -> None:
@@ -480,13 +486,14 @@ def end_paused(store: Store, job: Job) -> None:
 
 
 def end_stop(store: Store, job: Job) -> None:
-    """Let a schedule go on from the present, if it is stopped; see `schedule_stops`."""
+    """Let a schedule go on, if it is stopped; see `schedule_stops`."""
     record = job.recurrence
     if record is None or not record.stopped:
         return
     store.unplan(job)
     record.stopped = ""
-    record.skip_to_ms = max(store.log_time_ms - record.offset_ms, 0)
+    if store.level < feature_levels.PROVEN_STOPS:
+        record.skip_to_ms = max(store.log_time_ms - record.offset_ms, 0)
     store.plan(job)
     store.touched.append(job)
     store.events.of_job(job, EventKind.JOB_UPDATED)

@@ -147,8 +147,9 @@ def almaty_at(monkeypatch):
     catchup._shared_first_after.cache_clear()
 
 
-@pytest.mark.parametrize(("offset", "hour"), [(5, 4), (7, 3)])
-@pytest.mark.parametrize("is_up", [True, False])
+@pytest.mark.parametrize(
+    ("offset", "is_up", "hour"), [(5, True, 4), (7, True, 2), (5, False, 4), (7, False, 3)]
+)
 @virtual
 async def test_planned_run_happens_once_after_the_rules_of_its_zone_change(
     almaty_at, offset, hour, is_up
@@ -157,11 +158,44 @@ async def test_planned_run_happens_once_after_the_rules_of_its_zone_change(
     shop, april = await Shop().boot(START), datetime(2030, 4, 1, tzinfo=UTC)
     job = await shop.put(Cron("0 9 1 * *", "Asia/Almaty", catch_up="all", max_runs=2))
     almaty_at(offset)
-    for each in (3, 4) if is_up else (12,):
+    for each in (2, 3, 4) if is_up else (12,):
         await shop.boot(april + each * HOUR - timedelta(seconds=8))
         await shop.work(10)
     assert shop.times == [april + hour * HOUR]
     assert (await shop.api.job(job)).next_fires == [f"2030-05-01T0{9 - offset}:00:00.000Z"]
+
+
+@pytest.mark.parametrize(
+    ("hours", "offset", "restart", "expected"),
+    [
+        ("23", 7, 10, [23.5, 47.5]),  # at its old offset, the first would fall on the next day
+        ("23", 5, 10, [23.5, 47.5]),
+        ("11,12", 7, 9, [11.5, 12.5, 35.5, 36.5]),  # the old time of the first names the second
+        ("11,13", 7, 9, [11.5, 13.5, 35.5, 37.5]),
+        ("11,13", 5, 12, [10.5, 13.5, 35.5, 37.5]),  # the first has run under the old rules
+    ],
+)
+@virtual
+async def test_restart_with_new_zone_rules_plans_the_next_run_again(
+    almaty_at, hours, offset, restart, expected
+):
+    """`restart` is an hour in the old zone, and `expected` has hours in the new one."""
+    almaty_at(6)
+    midnight = datetime(2030, 3, 2, tzinfo=UTC)
+    shop = await Shop().boot(midnight + 2 * HOUR)
+    job = await shop.put(Cron(f"30 {hours} * * *", "Asia/Almaty", catch_up="all"))
+    await shop.boot(midnight + (restart - 6) * HOUR)
+    await shop.work(1)
+    almaty_at(offset)
+    await shop.boot(midnight + (restart - 6) * HOUR + timedelta(minutes=1))
+    await shop.work(1)
+    times = [midnight + (hour - offset) * HOUR for hour in expected]
+    planned = [x.nominal_at async for x in shop.api.search_executions(state="unfinished")]
+    assert list(map(datetime.fromisoformat, planned)) == [times[len(shop.times)]]
+    assert (await shop.api.job(job)).version == 1
+    await shop.boot(times[-1] + HOUR / 4)
+    await shop.work(2)
+    assert shop.times == times
 
 
 @virtual
