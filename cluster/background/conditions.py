@@ -23,6 +23,7 @@ from timeball.cluster.state.apply.notification_counts import schedule_name, watc
 from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.indexes.memory import WARNING_PCT
 from timeball.cluster.state.model.records import ExecutionState, Job
+from timeball.cluster.state.model.task_schedules import FAILURE
 from timeball.cluster.state.schema import notifications
 from timeball.cluster.state.schema.notifications import NotificationRule, matches
 
@@ -129,7 +130,10 @@ class ConditionObserver:
     def _overdue(
         self, job: Job, rules: Sequence[NotificationRule], unhealthy_since: dict[int, int]
     ) -> Iterator[tuple[NotificationRule, NotificationExample]]:
-        """A healthy schedule may simply run rarely, so only a rule that names it reports it."""
+        """Only a rule that names a schedule reports a healthy or a stopped one.
+
+        The first may simply run rarely, and the second may have been removed on purpose.
+        """
         recurrence = job.recurrence
         now_ms = self._services.now_ms()
         assert recurrence is not None
@@ -152,7 +156,10 @@ class ConditionObserver:
             if status in UNHEALTHY and _has_unnamed_subjects(rule):
                 is_certain = True
             is_confirmed = is_certain or unhealthy_ms >= min(condition.for_ms, CONFIRM_MS)
-            if status != "paused" and age_ms >= condition.for_ms and is_confirmed:
+            is_silent = status == "paused"
+            if recurrence.stopped and name in condition.schedules:
+                is_silent = bool(recurrence.paused_ms) and recurrence.pause_reason != FAILURE
+            if not is_silent and age_ms >= condition.for_ms and is_confirmed:
                 queue = job.queue
                 task = job.options.task
                 yield rule, NotificationExample(
