@@ -57,10 +57,18 @@ class NewCode:
         """Return the task as this code has it, if later code has renamed it to `name`."""
         return self._tasks.get((queue, self._aliases.get((queue, name), "")))
 
-    def if_left_behind(self, job: FoundExecution) -> Verdict | None:
+    def if_left_behind(self, job: FoundExecution, otherwise: Verdict) -> Verdict:
         """Judge the run of a declared schedule that neither moves nor stops."""
-        if (task := self.task_named(job.task)) is None:
-            return None
+        task = self.task_named(job.task)
+        if task is None and job.origin != "timetable":
+            return otherwise
+        if task is None:
+            return Verdict(
+                # In another queue, it may be that of another service of the same app.
+                otherwise.severity if job.queue in self._queues else "warning",
+                "the new code has no such task, and its schedule goes on; unless other workers run "
+                f"it, end it with `timeball job cancel --name {job.job_name}`",
+            )
         return Verdict(
             "error",
             f"the new code has this task only in queue {task.queue!r}, and its schedule stays; "

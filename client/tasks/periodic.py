@@ -3,8 +3,6 @@
 import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from importlib.machinery import PathFinder
-from importlib.util import find_spec
 from typing import Any, NamedTuple
 
 from msgspec import UNSET
@@ -13,7 +11,7 @@ from msgspec.structs import replace
 from timeball.client.definitions.job_names import name_of
 from timeball.client.errors import InvalidRequest, TimeballError
 from timeball.client.messages import MAX_BATCH, DeclaredJob, Recurring, ScheduleDeclaration
-from timeball.client.messages.schedule_list import ANY_MODULE, app_module
+from timeball.client.messages.schedule_list import app_module
 from timeball.client.runtime.script_names import importable_name, variables_of
 from timeball.client.tasks.app import App
 from timeball.client.tasks.declared_job import (
@@ -73,6 +71,7 @@ class PeriodicTasks:
         names, defined = self._own_modules(tasks, modules)
         apps = {task.app for task in tasks if task.app is not None}
         defined += [task for app in apps for task in app.tasks.values()]
+        self._app_objects = apps
         self._apps = sorted({app.name for app in apps})
         # The tasks of an app declare their jobs as `APP/MODULE`, and other tasks as `MODULE`.
         names += [app_module(app, name) for app in self._apps for name in names]
@@ -143,8 +142,8 @@ class PeriodicTasks:
         """Choose the names of the jobs and of the modules.
 
         A renamed task keeps the job of its alias, which would otherwise run beside a new one. An
-        app vouches for its modules that have been deleted, but not for those that this process
-        merely has not imported.
+        app also vouches for the loaded modules that have no task left. One that is not loaded
+        proves nothing, even if it cannot be found: it may be another service's.
         """
         renamed = [entry for entry in self._entries if len(entry.forms) > 1]
         if not (renamed or self._apps):
@@ -152,7 +151,7 @@ class PeriodicTasks:
         probe = replace(
             self.request,
             jobs=tuple({job.name: job for each in renamed for job in each.forms}.values()),
-            modules=tuple(app_module(app, ANY_MODULE) for app in self._apps),
+            modules=tuple(app_module(app, "") for app in self._apps),
             dry_run=True,
         )
         try:
@@ -163,11 +162,13 @@ class PeriodicTasks:
         # `blame` relies on the jobs keeping the order of the entries.
         jobs = [form_in_use(e.forms, results if len(e.forms) > 1 else ()) for e in self._entries]
         modules = {each.module for each in results if each.module}
-        known = sorted(name for name in modules if not _is_unimported(name.rpartition("/")[2]))
+        known = sorted(name for name in modules if _is_loaded(name.rpartition("/")[2]))
         vouched = tuple(dict.fromkeys((*known, *self.request.modules)))
         # Such a module may have another `App` object of the same name, whose tasks are not served.
         loaded = (task for name in known for task in _tasks_in(name.rpartition("/")[2]))
         others = {*self.request.others, *(x for task in loaded for x in _job_names(task))}
+        # It may also have been imported since this worker's start.
+        others |= declared_names(self._app_objects)
         return replace(
             self.request,
             jobs=tuple(jobs),
@@ -213,21 +214,9 @@ def _tasks_in(module: str) -> list[Task[..., Any]]:
     return [value for value in values if issubclass(type(value), Task)]
 
 
-def _is_unimported(module: str) -> bool:
-    """Whether a module exists, or may, but has not been imported. This imports nothing."""
-    if module == "__main__":
-        return True  # it may be another script
-    if module in sys.modules:
-        return False
-    top, *parts = module.split(".")
-    try:
-        spec = find_spec(top)
-    except ValueError:  # a module that was made in code
-        return True
-    for part in parts:
-        path = spec and spec.submodule_search_locations
-        spec = PathFinder.find_spec(f"{spec.name}.{part}", path) if spec and path else None
-    return spec is not None
+def _is_loaded(module: str) -> bool:
+    # `__main__` may be another script, and None in `sys.modules` blocks an import.
+    return module != "__main__" and sys.modules.get(module) is not None
 
 
 def _own_job(task: Task[..., Any], module: str, name: str) -> DeclaredJob:

@@ -24,7 +24,7 @@ LISTED_MS: Final = 30_000
 CAPACITY = 500_000
 """The limit on the total weight of all entries. The least recently seen are dropped first."""
 _ENTRY_WEIGHT: Final = 20
-"""An entry weighs this much, plus one for each task. Tasks that entries share count once."""
+"""An entry weighs this much, plus one for each task and schedule. Shared ones count once."""
 _EXPIRED_AT_ONCE: Final = 8
 _MAX_STORE_PROBLEMS: Final = 2_000
 _MAX_VACATED: Final = 10_000
@@ -54,6 +54,8 @@ class Presence:
         self.own_queues: dict[str, str] | None = None
         """See `ServedQueue`. None until it has described itself in this term."""
         self.reports_own_queues = False
+        self.schedules: frozenset[str] | None = None
+        """The names of the schedules in its code. None until it has declared them in this term."""
         self.group: _Group | None = None
 
 
@@ -82,8 +84,8 @@ class WorkerRegistry:
         """By queue and profile. None stands for `UNKNOWN`, which equals a real profile."""
         self._profiles: dict[str, tuple[int, list[Profile]]] = {}
         """By queue, until when a result of `profiles` holds, and that result."""
-        self._sharers: dict[tuple[str, int, int], int] = {}
-        """How many entries have the same objects as their tasks and `own_queues`."""
+        self._sharers: dict[tuple[str, int, int, int], int] = {}
+        """How many entries have the same objects as their tasks, `own_queues` and schedules."""
         self._weight = 0
         self._vacated_ms: dict[str, int] = {}
         """By queue, until when the workers of its dropped entries were running."""
@@ -134,6 +136,13 @@ class WorkerRegistry:
         """Record the queues that a worker's code gives its tasks. Entries may share the value."""
         self._weigh_tasks(presence, -1)
         presence.own_queues = own_queues
+        self._weigh_tasks(presence, 1)
+        self._make_room()
+
+    def set_schedules(self, presence: Presence, schedules: frozenset[str]) -> None:
+        """Record the schedules that a worker declares. Entries may share the value."""
+        self._weigh_tasks(presence, -1)
+        presence.schedules = schedules
         self._weigh_tasks(presence, 1)
         self._make_room()
 
@@ -297,16 +306,17 @@ class WorkerRegistry:
     def _weigh_tasks(self, presence: Presence, change: int) -> None:
         """Add (1) or remove (-1) an entry's share of its tasks. Equal copies count each."""
         tasks = presence.profile.tasks
-        if tasks is None:
+        schedules = presence.schedules
+        if tasks is None and schedules is None:
             return
         # A fleet's list of tasks is decoded once, so shared objects take their memory only once.
-        key = presence.queue, id(tasks), id(presence.own_queues)
+        key = presence.queue, id(tasks), id(presence.own_queues), id(schedules)
         before = self._sharers.pop(key, 0)
         after = before + change
         if after:
             self._sharers[key] = after
         if not (before and after):
-            self._weight += change * len(tasks)
+            self._weight += change * (len(tasks or ()) + len(schedules or ()))
 
     def _add(self, worker: str, queue: str, now_ms: int) -> Presence:
         # No timer removes entries. Each addition removes a few, so that no request pays for a

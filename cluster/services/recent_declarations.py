@@ -21,6 +21,8 @@ class Reconciled(NamedTuple):
     changes: tuple[int, ...]
     """The counts of changes before it. The results hold only while those stay the same."""
     watched: frozenset[str] = frozenset()
+    schedules: frozenset[str] | None = None
+    """The names of the program's schedules, if the request has declared those."""
 
 
 class RecentDeclarations:

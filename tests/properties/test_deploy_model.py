@@ -1,13 +1,12 @@
-"""Declared schedules agree with a model through deploys, rollbacks and scaling to zero."""
+"""Declared schedules agree with a model through deploys, flags, canaries and scaling to zero."""
 
 import pytest
 
 from support.schedule_life.deploy_stories import play
 
 
-@pytest.mark.parametrize("seed", [0, 2, 3, 12])
+@pytest.mark.parametrize("seed", [0, 2, 3, 4, 5])
 async def test_story_of_each_layout_agrees_with_the_model(seed):
-    """In story 12, a move and its rollback together take over ten minutes."""
     await play(seed)
 
 

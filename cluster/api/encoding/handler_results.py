@@ -152,6 +152,11 @@ def preferred_asker(request: Request) -> tuple[str, int]:
     return execution_id, int(token) if is_valid else 0
 
 
+def preferred_declarer(request: Request) -> str:
+    """Return the percent-encoded name of the worker that sends a declaration; else ""."""
+    return _preferred(request.headers.get("prefer", ""), "declarer")
+
+
 def prefers(request: Request, name: str, value: str) -> bool:
     """Return whether a request has the preference `name=value`, which its endpoint describes."""
     return _preferred(request.headers.get("prefer", ""), name) == value

@@ -4,7 +4,7 @@ from timeball.client import messages
 from timeball.client.errors import Conflict, NotFound, PermissionDenied
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
-from timeball.cluster.api.calls.spec import Endpoints, Reply
+from timeball.cluster.api.calls.spec import Endpoints, Reply, prefer
 from timeball.cluster.api.parsing.repeated_steps import require_unique_names
 from timeball.cluster.api.writes.declarations.code_reconciler import reconcile_schedules
 from timeball.cluster.api.writes.declarations.confirmations import declare
@@ -76,6 +76,7 @@ async def apply_schedules(call: ApiCall) -> messages.SchedulesApplied:
     # A worker declares the schedules of its code at its start, with its own key.
     permission=permissions.WORK_OR_SUBMIT,
     body=messages.ScheduleDeclaration,
+    parameters=(prefer("`declarer=NAME`: the percent-encoded name of the worker that declares."),),
     replies={200: Reply(messages.SchedulesDeclared, "What happened to each job.")},
     problems=(NotFound, Conflict),
 )
@@ -124,10 +125,11 @@ def _task_subjects(body: messages.TaskDeclarations) -> Subjects:
     problems=(Conflict,),
 )
 async def declare_tasks(call: ApiCall) -> messages.SchedulesDeclared:
-    results, _, watched = await declare(call, reconcile_tasks, _task_subjects)
+    reconciled = await declare(call, reconcile_tasks, _task_subjects)
+    watched = reconciled.watched
     due = due_without_worker(call.services) if watched else ()
     kinds = (kind for kind in due if kind[1] in watched and call.may_use(kind[0]))
-    return messages.SchedulesDeclared(results, unserved_or_left_behind(call, kinds))
+    return messages.SchedulesDeclared(reconciled.results, unserved_or_left_behind(call, kinds))
 
 
 @endpoints.post(

@@ -74,7 +74,7 @@ def _take_record(store: Store, old: Job, job: Job, *, is_new: bool) -> None:
         copy_record(source, target)
         target.skip_to_ms = source.skip_to_ms
         target.skipping_ms = source.skipping_ms
-        if source.stopped:  # it returns, and has missed no time
+        if source.stopped and store.level < feature_levels.PROVEN_STOPS:
             target.skip_to_ms = max(store.log_time_ms - target.offset_ms, 0)
         if source.ended:
             go_on_from(target, store.log_time_ms, keeps_last_end=target.after_end)

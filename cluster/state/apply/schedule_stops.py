@@ -1,21 +1,24 @@
 """Stops a declared schedule that has left the code, and lets it return (decision 0033).
 
-A stopped schedule keeps its job, its record and its pause. Its times pass as in a pause, but only
-code that declares it again ends that.
+A stopped schedule keeps its job, its record, its pause and the runs that are due. Its times pass
+as in an outage, so its catch-up rule decides about them when code declares it again.
 """
+
+from msgspec.structs import replace
 
 from timeball.cluster.state.apply.executions import skip_occurrence
 from timeball.cluster.state.apply.schedule_moves import is_movable
 from timeball.cluster.state.apply.timetables import end_stop, find_timetable, reset_to_present
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import Job, Origin, OutcomeKind, Recurrence, origin_of
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.bounds import MAX_REASON_CHARS
 from timeball.cluster.state.schema.operations import SetStopped
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
 from timeball.cluster.state.store import Store
 
 UNDECLARED = "undeclared"
-"""Why a run of a stopped schedule was skipped."""
+"""Why a run of a stopped schedule was skipped, below `PROVEN_STOPS`."""
 
 
 def set_stopped(store: Store, operation: SetStopped) -> Changed:
@@ -25,6 +28,11 @@ def set_stopped(store: Store, operation: SetStopped) -> Changed:
     if isinstance(record, ChangeStatus):
         return Changed(record)
     assert job is not None
+    if operation.other_queues and (known := store.declarations.get(record.name)) is not None:
+        known = replace(known, other_queues=operation.other_queues)
+        if not known.is_valid():
+            return Changed(ChangeStatus.INVALID)
+        store.declarations.put(known)
     if bool(record.stopped) == bool(operation.reason):
         return Changed(ChangeStatus.UNCHANGED, job.id, job.version)
     if operation.reason:
@@ -41,8 +49,8 @@ def _stop(store: Store, job: Job, record: Recurrence, reason: str) -> None:
     store.plan(job)
     store.touched.append(job)
     store.events.of_job(job, EventKind.JOB_UPDATED)
-    # Their task may be gone. A run that has begun, or that somebody has asked for, stays.
-    for run in list(record.live.values()):
-        if is_movable(run) and origin_of(run) is Origin.TIMETABLE:
-            skip_occurrence(store, run, OutcomeKind.SKIPPED, UNDECLARED)
-    store.touched.extend(record.live.values())  # they may have waited for those
+    if store.level < feature_levels.PROVEN_STOPS:
+        for run in list(record.live.values()):
+            if is_movable(run) and origin_of(run) is Origin.TIMETABLE:
+                skip_occurrence(store, run, OutcomeKind.SKIPPED, UNDECLARED)
+    store.touched.extend(record.live.values())  # they may have waited for the planner

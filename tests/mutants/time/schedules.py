@@ -17,7 +17,7 @@ RULES = (
         "declared-schedule-stops-while-declared",
         "A schedule that running code declares does not stop.",
         f"{DECLARATIONS}/code_reconciler.py::CodeReconciler._plan_stop",
-        "self._rule.is_declared(known.name) and not self._rule.force",
+        "self._may_be_declared(known)",
         "False",
         ["test_deleted_schedule_stops_after_the_hold_and_is_listed_with_the_reason"],
     ),

@@ -3,8 +3,8 @@
 from dataclasses import dataclass, field
 
 HOLD_S = 120
-MODULES = {"bill": "tabnanny", "ship": "tabnanny", "sync": "pyclbr"}
-"""Each task's module. These exist, and nothing imports them, as with another worker's modules."""
+MODULES = {"bill": "shop_orders", "ship": "shop_orders", "sync": "shop_crm"}
+"""Each task's module. None of these can be found, as with another service's modules."""
 
 
 @dataclass(frozen=True)
@@ -46,26 +46,38 @@ class Schedule:
     is_paused: bool = False
     former: set[Code] = field(default_factory=set)
     waiting: list[int] = field(default_factory=list)
+    missed: list[int] = field(default_factory=list)
+    """The times that have passed while it was stopped."""
+
+    def switch_pause(self):
+        self.is_paused = not self.is_paused
+        if not self.is_paused:
+            self.missed.clear()  # a resume skips the missed times
 
 
 class Region:
-    """No region's schedules depend on what another does."""
+    """A region or a service. Its schedules do not depend on what another does."""
 
-    def __init__(self):
+    def __init__(self, catch_up):
+        self.catch_up = catch_up
+        """Each task's rule."""
         self.fleets = []
         self.schedules = {}
         self.ran = {}
         """By task and time, the argument of each run; None if the run was late."""
 
-    def settle(self, now_s):
-        """Let the running fleets declare their code, and run what waits."""
+    def settle(self, now_s, reloaded=None):
+        """Let the running fleets declare their code, and run what waits.
+
+        `reloaded` has just started with `--reload`, so it waits for no hold.
+        """
         for task in MODULES:
-            self._declare(task, now_s)
+            self._declare(task, now_s, reloaded)
             if schedule := self.schedules.get(task):
-                self._stop_or_return(task, schedule, now_s)
+                self._stop_or_return(task, schedule, now_s, reloaded)
                 self._run(task, schedule)
 
-    def _declare(self, task, now_s):
+    def _declare(self, task, now_s, reloaded):
         codes = [x.code_of(task) for x in self.fleets if x.has_schedule(task) and x.serves(task)]
         if not codes:
             return
@@ -76,6 +88,8 @@ class Region:
             is_held = now_s - schedule.confirmed_s < HOLD_S
             if code.queue == schedule.code.queue:
                 waits = is_held and (code == schedule.code or code in schedule.former)
+                if reloaded and code == reloaded.code_of(task):
+                    waits = False
             else:
                 waits = is_held and not schedule.is_stopped and self._has_own_worker(task)
             if not waits:
@@ -87,14 +101,17 @@ class Region:
         queue = self.schedules[task].code.queue
         return any(x.serves(task) and x.code_of(task).queue == queue for x in self.fleets)
 
-    def _stop_or_return(self, task, schedule, now_s):
+    def _stop_or_return(self, task, schedule, now_s, reloaded):
         if any(fleet.has_schedule(task) for fleet in self.fleets):
             schedule.declared_s = now_s
             schedule.is_stopped = False
-        has_evidence = any(MODULES[task] in fleet.modules for fleet in self.fleets)
-        if has_evidence and now_s - schedule.declared_s >= HOLD_S:
-            schedule.is_stopped = True
-            schedule.waiting.clear()
+            if not schedule.is_paused:
+                kept = {"all": schedule.missed, "one": schedule.missed[-1:], "none": []}
+                schedule.waiting += kept[self.catch_up[task]]
+                schedule.missed.clear()
+        elif any(MODULES[task] in fleet.modules for fleet in self.fleets):
+            if reloaded or now_s - schedule.declared_s >= HOLD_S:
+                schedule.is_stopped = True
 
     def _run(self, task, schedule, due_s=None):
         if any(x.code_of(task) and schedule.code.queue in x.queues for x in self.fleets):
@@ -105,7 +122,9 @@ class Region:
     def tick(self, now_s):
         """Let a time of every schedule come."""
         for task, schedule in self.schedules.items():
-            if not (schedule.is_stopped or schedule.is_paused):
+            if schedule.is_stopped:
+                schedule.missed.append(now_s)
+            elif not schedule.is_paused:
                 schedule.waiting.append(now_s)
                 self._run(task, schedule, now_s)
 

@@ -5,6 +5,7 @@ from typing import Any
 
 from timeball.client import messages
 from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.writes.declarations.declarers import names_of, note_declarer
 from timeball.cluster.api.writes.declarations.precedence import Declarations
 from timeball.cluster.api.writes.declarations.unapplied import Subjects, noting_unapplied
 from timeball.cluster.services.node import Services
@@ -27,12 +28,19 @@ async def declare(
     if recent is not None and recent.changes == _changes(services, reads_jobs):
         # A deposed leader would not see the changes that its successor has made.
         await services.confirm_leadership()
+        if recent.schedules is not None:
+            note_declarer(call, recent.schedules)
         return recent
     body: Declarations = call.body()
     # Counted first, so that the result of a declaration that changes something is never reused.
     changes = _changes(services, reads_jobs)
+    schedules = None
+    if isinstance(body, messages.ScheduleDeclaration) and not body.dry_run:
+        schedules = names_of(body)
+        # This comes first, so that two workers that start together do not wait for each other.
+        note_declarer(call, schedules)
     results = await noting_unapplied(call, body, subjects_of(body), reconcile(call, body))
-    reconciled = Reconciled(results, changes)
+    reconciled = Reconciled(results, changes, schedules=schedules)
     if isinstance(body, messages.TaskDeclarations):
         reconciled = reconciled._replace(watched=frozenset(body.watched or ()))
     is_submit = isinstance(body, messages.ScheduleDeclaration) and body.submit

@@ -163,6 +163,10 @@ class Moves:
             return False
         return _arguments_agree(name, msgpack.decode(new.payload), known, job)
 
+    def shares_queue(self, known: Declaration) -> bool:
+        """Return whether the request covers another queue of the program that had a schedule."""
+        return any(queue in self._queues for queue in known.other_queues)
+
     def is_of_deployment(self, known: Declaration, job: Job) -> bool:
         """Return whether a schedule's app had the same default queue as the request's has."""
         app = app_of_module(known.module)
@@ -196,7 +200,11 @@ class Moves:
             plan = parse_schedule(declared.job.schedule, "", now_ms, former=job.timetable)
             if plan.timetable != job.timetable:  # other times begin a new round
                 return False
-        if known.queue in self._queues or self.is_of_deployment(known, job):
+        if known.queue in self._queues:
+            return True
+        # Another service of the app may have a task of the same name, in a module of its own.
+        is_loaded = known.module == declared.module or known.module in self._body.modules
+        if (is_loaded or self.shares_queue(known)) and self.is_of_deployment(known, job):
             return True
         own = self._state.declarations.get(declared.name)
         return own is not None and own.may_move_back and own.moved_to == known.name

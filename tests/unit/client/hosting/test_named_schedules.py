@@ -1,6 +1,5 @@
 """Schedules with arguments, and those that an app owns, with real workers in virtual time."""
 
-import asyncio
 import sys
 from types import ModuleType
 
@@ -174,21 +173,18 @@ async def test_new_periodic_task_with_an_alias_gets_a_job_of_its_own_name(cluste
     assert await prune(cluster, [digest]) == {"default.shop.reports.digest": "created"}
 
 
-async def test_app_prunes_deleted_modules_but_not_unimported_ones_or_other_apps(
-    cluster, tmp_path, monkeypatch
-):
+async def test_app_prunes_emptied_modules_but_not_unloaded_ones_or_other_apps(cluster, monkeypatch):
     def release(app, *modules):
         return [
             define(app.task(schedule=Every(interval_ms=60_000)), [], module) for module in modules
         ]
 
-    await asyncio.to_thread((tmp_path / "billing.py").touch)
-    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setitem(sys.modules, "emptied", ModuleType("emptied"))
     monkeypatch.setitem(sys.modules, "shop", ModuleType("shop"))
-    await prune(cluster, release(App("shop"), "shop", "billing", "deleted"))
+    await prune(cluster, release(App("shop"), "shop", "billing", "emptied"))
     await prune(cluster, [define(App("blog").task(schedule=HOURLY), [], "shop", "post")])
     statuses = await prune(cluster, release(App("shop"), "shop"))
-    assert statuses == {"default.shop.digest": "unchanged", "default.deleted.digest": "removed"}
+    assert statuses == {"default.shop.digest": "unchanged", "default.emptied.digest": "removed"}
     assert len(await jobs(cluster)) == 3
 
 

@@ -149,17 +149,21 @@ CASES = {
         "Deletes",
     ),
     "was its queue's last task": (
-        deploys(lambda: code("a.bill"), lambda: code(plain=["b.mail"])),
+        deploys(lambda: code("a.bill", plain=["b.mail"]), lambda: code(plain=["b.mail"])),
         "Deletes",
+    ),
+    "its program had none of these queues": (
+        deploys(lambda: code("a.bill"), lambda: code(plain=["b.mail"])),
+        "Keeps",
     ),
     "is in another queue, without an app": (
         deploys(lambda: code("a.bill", app=False), lambda: code(plain=["b.mail"], app=False)),
         "Keeps",
     ),
     "no task is left": (deploys(lambda: code("a.bill", app=False), code), "Deletes"),
-    "its module is deleted": (
+    "its module cannot be found": (
         deploys(lambda: code("a.bill", module=DELETED_MODULE), lambda: code(plain=["a.mail"])),
-        "Deletes",
+        "Keeps",
     ),
     "its module is left out": (
         deploys(lambda: code("a.bill", module=UNIMPORTED_MODULE), lambda: code(plain=["a.mail"])),

@@ -4,10 +4,11 @@
 """
 
 import asyncio
+import importlib
 import sys
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
@@ -25,6 +26,8 @@ START = datetime(2030, 1, 1, 0, 0, 30, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)
 EACH_MINUTE = Cron("* * * * *")
 UNIMPORTED_MODULE = "tabnanny"
+MISSING_MODULE = "shop_billing"
+EVERY_TIME = Cron("* * * * *", overlap="buffer_all", catch_up="all")
 
 
 class Shop:
@@ -55,8 +58,9 @@ class Shop:
         return tasks
 
     @asynccontextmanager
-    async def fleet(self, tasks, queue=None):
+    async def fleet(self, tasks, queue=None, *, reloads=False):
         worker = HostedWorker(self.api).among(tasks)
+        worker.declarer.force = reloads
         worker.serve_tasks([x for x in tasks if queue in (None, x.queue)])
         async with worker:
             await worker.declarer.wait_until_settled()
@@ -112,22 +116,157 @@ async def test_deleted_schedule_stops_after_the_hold_and_is_listed_with_the_reas
 
 
 @pytest.mark.parametrize("queue", ["a", "b"], ids=["in a used queue", "as its queue's last"])
-async def test_schedule_of_a_deleted_task_stops_and_leaves_no_run(shop, queue):
-    await shop.work(shop.release(queue), 1)
+async def test_schedule_of_a_deleted_task_stops_and_its_due_runs_wait_for_its_return(shop, queue):
+    await shop.work(old := shop.release(queue, Cron("* * * * *", overlap="buffer_all")), 1)
     await shop.work(shop.release(None), 5)
     assert await shop.states() == {f"{queue}.bill": "stopped"}
-    assert not [x async for x in shop.api.search_executions(state="unfinished")]
+    waiting = [x async for x in shop.api.search_executions(state="unfinished")]
+    assert len(waiting) == 2
+    await shop.work(old, 1)
+    assert shop.minutes == list(range(1, 8))
 
 
-async def test_rollback_brings_it_back_with_its_record_and_without_the_missed_times(shop):
-    old = shop.release(schedule=Cron("* * * * *", max_runs=5, catch_up="all"))
-    await shop.work(old, 1)
-    job = await shop.job_id()
-    await shop.work(shop.release(schedule=None), 9)
-    await shop.work(old, 1)
-    assert await shop.job_id() == job
-    await shop.work(old, 5)
-    assert shop.minutes == [1, 2, 3, 11, 12]
+async def test_due_runs_of_a_stopped_schedule_run_where_its_task_is(shop):
+    await shop.work(shop.release(schedule=EVERY_TIME), 0)
+    await shop.cluster.advance(5 * MINUTE)
+    await shop.work(shop.release(schedule=None), 5)
+    assert (shop.minutes, await shop.states()) == ([1, 2, 3, 4, 5], {"a.bill": "stopped"})
+
+
+@pytest.mark.parametrize("queue", ["a", "b"], ids=["in its queue", "in another queue"])
+@pytest.mark.parametrize(
+    ("catch_up", "later"),
+    [("all", [4, 5, 6, 7]), ("one", [8, 9, 10, 11]), ("none", [9, 10, 11, 12])],
+)
+async def test_rollback_brings_it_back_with_its_record_and_catches_up_by_its_rule(
+    shop, queue, catch_up, later
+):
+    times = Cron("* * * * *", max_runs=7, catch_up=catch_up)
+    await shop.work(shop.release(schedule=times), 1)
+    await shop.work(shop.release(schedule=None), 7)
+    await shop.work(shop.release(queue, times), 6)
+    assert shop.minutes == [1, 2, 3, *later]
+
+
+def service(module, queue, name, ran, **options):
+    """Return the only task of a service of the app "shop"."""
+
+    async def function():
+        ran.append(current_execution().scheduled_at.minute)
+
+    function.__module__ = module
+    return [App("shop").task(name=name, queue=queue, **options)(function)]
+
+
+@pytest.mark.parametrize(
+    ("module", "name"), [("mail", "send"), ("mail", "bill"), (MISSING_MODULE, "send")]
+)
+async def test_service_of_the_same_app_leaves_the_schedule_of_one_that_is_down(shop, module, name):
+    billed = []
+    billing = service(MISSING_MODULE, "billing", "bill", billed, schedule=EVERY_TIME)
+    mail = service(module, "mail", name, [], schedule=EACH_MINUTE)
+    await shop.work(billing, 1)
+    await shop.work(mail, 10)
+    stopping, findings = await shop.check(mail, prune=True)
+    assert stopping == []
+    if name == "send":
+        assert [each.partition(":")[0] for each in findings] == ["warning"]
+    await Deploy(Discovered(mail), prune=True).send(shop.api)
+    assert await shop.states() == {"billing.bill": "active", f"mail.{name}": "active"}
+    await shop.work(billing, 1)
+    assert billed == list(range(1, 13))
+
+
+async def test_schedule_stops_by_a_queue_that_its_program_has_got_since_it_was_declared(shop):
+    await shop.work(service(__name__, "b", "bill", [], schedule=EACH_MINUTE), 0)
+    await shop.work(shop.release("b"), 0)
+    await shop.work(shop.release(None), 3)
+    assert await shop.states() == {"b.bill": "stopped"}
+
+
+@pytest.mark.parametrize(
+    ("loaded", "state"), [(ModuleType(MISSING_MODULE), "stopped"), (None, "active")]
+)
+async def test_module_without_tasks_is_proof_only_if_it_is_loaded(shop, monkeypatch, loaded, state):
+    await shop.work(shop.release(module=MISSING_MODULE), 0)
+    monkeypatch.setitem(sys.modules, MISSING_MODULE, loaded)
+    await shop.work(shop.release(None), 5)
+    assert await shop.states() == {"a.bill": state}
+
+
+async def test_failed_import_stops_nothing(shop, monkeypatch, tmp_path):
+    await shop.work(shop.release(module=MISSING_MODULE), 0)
+    await asyncio.to_thread((tmp_path / f"{MISSING_MODULE}.py").write_text, "import no_such_thing")
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(ImportError, match="no_such_thing"):
+        importlib.import_module(MISSING_MODULE)
+    await shop.work(shop.release(None), 5)
+    assert await shop.states() == {"a.bill": "active"}
+
+
+async def test_check_names_the_remedy_for_the_schedule_of_a_deleted_module(shop):
+    await shop.work(shop.release(module=MISSING_MODULE), 0)
+    stopping, [error] = await shop.check(new := shop.release(None))
+    assert stopping == []
+    assert error.startswith("error: ")
+    assert error.endswith("`timeball job cancel --name a.bill`")
+    await shop.api.cancel(await shop.job_id())
+    assert await shop.check(new) == ([], [])
+
+
+@pytest.mark.parametrize("queue", [None, "a"], ids=["its own worker", "one of another queue"])
+async def test_reload_stops_no_schedule_that_a_live_worker_declares(shop, queue):
+    with_flag, without = shop.release("b"), shop.release("b", None)
+    await shop.work(with_flag, 0)
+    async with shop.fleet(with_flag, queue), shop.fleet(without, reloads=True):
+        assert await shop.states() == {"b.bill": "active"}
+    async with shop.fleet(without, reloads=True):
+        assert await shop.states() == {"b.bill": "stopped"}
+
+
+async def test_reload_stops_a_schedule_at_once_beside_workers_that_lack_it_too(shop):
+    await shop.work(shop.release(), 0)
+    async with shop.fleet(shop.release(None)), shop.fleet(shop.release(None), reloads=True):
+        assert await shop.states() == {"a.bill": "stopped"}
+
+
+@pytest.mark.parametrize(("app", "state"), [("shop", "active"), ("blog", "stopped")])
+async def test_reload_waits_for_a_worker_of_its_app_that_names_no_schedules(shop, app, state):
+    """A worker of the previous release does not say that a declaration is its own."""
+    await shop.work(shop.release(), 0)
+    await shop.api.describe_worker("old", [messages.ServedQueue(queue="a", apps=(app,))])
+    async with shop.fleet(shop.release(None), reloads=True):
+        assert await shop.states() == {"a.bill": state}
+
+
+@pytest.mark.parametrize(
+    ("names", "is_paused", "fires"),
+    [(("a.bill",), False, True), (("a.bill",), True, False), ((), False, False)],
+    ids=["named", "paused by hand", "not named"],
+)
+async def test_rule_that_names_a_stopped_schedule_fires(shop, names, is_paused, fires):
+    await shop.work(shop.release(), 1)
+    when = messages.NotificationCondition("schedule_overdue", for_ms=600_000, schedules=names)
+    await shop.api.put_notification_rule("bill", when, messages.NotificationJob("alarm"))
+    if is_paused:
+        await shop.api.pause_job(await shop.job_id())
+    await shop.work(shop.release(schedule=None), 20)
+    [rule] = await shop.api.notification_rules()
+    assert (rule.state == "firing") == fires
+
+
+async def test_moves_and_rollbacks_in_quick_succession_are_not_taken_for_regions(shop):
+    releases = [shop.release("a"), shop.release("b")]
+    running = shop.fleet(releases[0])
+    await running.__aenter__()
+    for turn in range(1, 8):
+        before, running = running, shop.fleet(releases[turn % 2])
+        await running.__aenter__()
+        await shop.cluster.advance(MINUTE if turn % 2 == 0 else 4 * MINUTE)
+        await before.__aexit__(None, None, None)
+        await asyncio.sleep(3)
+    await running.__aexit__(None, None, None)
+    assert await shop.states() == {"b.bill": "active"}
 
 
 async def test_pause_outlasts_a_stop_and_a_resume_does_not_end_the_stop(shop):
@@ -328,9 +467,16 @@ async def test_check_passes_after_a_deletion_and_says_what_will_stop(shop, queue
     await shop.work(shop.release(queue), 1)
     await shop.cluster.advance(idle_minutes * MINUTE)  # a run is due then
     new = shop.release(None)
-    assert await shop.check(new) == ([f"{queue}.bill"], [])
+    stopping, findings = await shop.check(new)
+    assert stopping == [f"{queue}.bill"]
+    assert [each.startswith("warning: these runs") for each in findings] == [True] * bool(
+        idle_minutes
+    )
     assert await shop.states() == {f"{queue}.bill": "active"}
     await shop.work(new, 3)
+    stopping, [finding] = await shop.check(new)
+    assert (stopping, finding.startswith("warning: these runs")) == ([], True)
+    await Deploy(Discovered(new), prune=True).send(shop.api)
     assert await shop.check(new) == ([], [])
 
 
