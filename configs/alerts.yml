@@ -98,7 +98,7 @@ groups:
           severity: warning
         annotations:
           summary: "Dead letters and promised history fill most of the archive of node {{ $labels.instance }}."
-          description: "New jobs are refused from 80 %. Replay or purge dead letters, limit the largest queue, or raise archive.max_bytes."
+          description: "From 80 %, the largest queue's new jobs are refused. Replay or purge dead letters, limit the largest queue, or raise archive.max_bytes."
       - alert: TimeballDeadLettersDropped
         expr: increase(timeball_archive_dead_letters_dropped_total{cause!="age"}[15m]) > 0
         labels:

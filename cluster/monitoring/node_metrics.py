@@ -338,7 +338,7 @@ def archive_metrics(archive: ArchiveService) -> Iterator[Metric]:
     yield gauge("archive_bytes", "Size of the archive's file.", status.bytes)
     yield gauge(
         "archive_kept_ratio",
-        "Part of the archive's room that may not be deleted. From 0.8, a leader refuses new jobs.",
+        "Part of the archive's room that may not be deleted. From 0.8, a queue may be refused.",
         archive.fullness_pct / 100,
     )
     yield gauge("archive_executions", "Executions in the archive.", status.executions)

@@ -6,6 +6,7 @@ import random
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
 from support.clock_nodes import Nodes
 from support.raft_harness import virtual
@@ -95,6 +96,31 @@ def test_a_key_makes_one_job_in_its_window_and_a_new_one_after_it(driver, seed):
             held[key] = created.job, driver.now_ms + window_ms
         assert driver.machine.memory.used * 100 <= BUDGET * NEW_WORK_PCT
     assert seen == {CREATED, DUPLICATE, CreateStatus.WINDOWS_FULL}
+
+
+def test_a_shorter_default_frees_no_key_that_has_stated_its_window(driver):
+    def set_default(window_ms):
+        driver.apply(
+            op.Lead("a", replace(driver.machine.settings, idempotency_window_ms=window_ms))
+        )
+
+    day_ms = 24 * HOUR_MS
+    stated = keyed("stated", "billing", key_rule=KeyRule(day_ms))
+    for job in (stated, keyed("default")):
+        create_and_end(driver, job)
+    driver.now_ms += 2 * HOUR_MS
+    set_default(HOUR_MS)
+    assert create(driver, keyed("default")).status is DUPLICATE, "memory suffices"
+
+    set_default(day_ms)
+    count = fill_with_keys(driver)
+    driver.now_ms += 2 * HOUR_MS
+    set_default(HOUR_MS)
+    for _ in range(20):
+        driver.apply()
+    assert create_and_end(driver, keyed("new")).status is CREATED
+    assert create(driver, stated).status is DUPLICATE
+    assert create(driver, keyed(f"key-{count - 1}")).status is DUPLICATE, "the oldest leave first"
 
 
 def test_keys_of_merged_submits_are_bounded(driver):

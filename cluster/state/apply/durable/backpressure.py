@@ -62,12 +62,15 @@ def take_room(store: Store, execution: Execution, size: int, *, is_woken: bool =
     return True
 
 
-def overshoot(store: Store, execution: Execution, size: int) -> bool:
+def overshoot(store: Store, execution: Execution, size: int, may_wait: bool = False) -> bool:
     """Return whether a function that is streaming may store `size` bytes without `take_room`.
 
     It cannot suspend, so its queue may exceed its limit by as much as that leaves free for the
     others, besides its debts. This is no debt, so the margin stays for other writes.
     A lowered limit may leave none of that, so there is also a reserve, which is charged as debts.
+
+    A write that cannot wait would be lost, so it gets more, above all in a small budget. That may
+    take the room of other queues.
     """
     if store.level < feature_levels.UNINTERRUPTED_STREAMS or not store.memory.fits(size):
         return False
@@ -79,10 +82,11 @@ def overshoot(store: Store, execution: Execution, size: int) -> bool:
         return True
     debts = store.durable.debts.get(queue, 0)
     overdraft_bytes = overdraft.limit_bytes(store)
-    beyond = size - budget.free_bytes(store, queue) - debts
-    if beyond <= max(store.memory.free, overdraft_bytes // 2):
+    at_least = 0 if may_wait else overdraft_bytes // 2
+    beyond = size - budget.free_bytes(store, queue) - (0 if may_wait else debts)
+    if beyond <= max(store.memory.free, at_least):
         return True
-    reserve = max(overdraft_bytes // 2, store.memory.limit // _STREAM_RESERVE_PART)
+    reserve = max(at_least, store.memory.limit // _STREAM_RESERVE_PART)
     if store.level < feature_levels.STREAM_DEBTS:
         reserve = overdraft_bytes // 4 if is_small else 0
     if debts + size > reserve:

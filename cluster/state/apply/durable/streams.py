@@ -54,8 +54,10 @@ def append(store: Store, execution: Execution, batch: Append) -> Written:
     was_cut = _discard(store, execution, batch.discard)
     was_cut |= _make_way(store, execution, streams, batch.items)
     if store.level >= feature_levels.UNINTERRUPTED_STREAMS:
-        has_room = _take_room(store, execution, streams, batch.items)
-        if not has_room and _waits(store, execution, streams, batch):
+        may_wait = _may_wait(store, execution, batch)
+        has_room = _take_room(store, execution, streams, batch.items, may_wait=may_wait)
+        # No wait would lift the limits of an execution's streams.
+        if may_wait and not has_room and _fits(store, execution, streams, batch.items):
             if was_cut:
                 _pass_on(store, execution, None)
             size = _added_bytes(streams, batch.items)
@@ -91,21 +93,23 @@ def _make_way(store: Store, execution: Execution, streams: Streams, items: Seque
     return is_needed and _discard(store, execution, [""])
 
 
-def _waits(store: Store, execution: Execution, streams: Streams, batch: Append) -> bool:
-    """Whether an append that has no room waits for it. No wait lifts the limits of streams."""
-    if not batch.may_wait or store.level < feature_levels.WAITING_STREAMS:
-        return False
+def _may_wait(store: Store, execution: Execution, batch: Append) -> bool:
     is_stopping = execution.cancel_requested and not execution.cleans_up
-    return not is_stopping and _fits(store, execution, streams, batch.items)
+    return batch.may_wait and not is_stopping and store.level >= feature_levels.WAITING_STREAMS
 
 
 def _take_room(
-    store: Store, execution: Execution, streams: Streams, items: Sequence[Items]
+    store: Store,
+    execution: Execution,
+    streams: Streams,
+    items: Sequence[Items],
+    *,
+    may_wait: bool = False,
 ) -> bool:
     """Return whether the items have room. The caller then stores them."""
     size = _added_bytes(streams, items)
     fits = _fits(store, execution, streams, items)
-    if fits and size and not backpressure.overshoot(store, execution, size):
+    if fits and size and not backpressure.overshoot(store, execution, size, may_wait):
         fits = backpressure.take_room(store, execution, size)
     return fits
 

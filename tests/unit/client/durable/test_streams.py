@@ -629,7 +629,7 @@ async def test_a_quota_that_is_lowered_far_below_its_queue_cuts_no_small_stream_
                 assert [item async for item in job.stream("out")] == ["x" * 10_000, "y"]
 
 
-@pytest.mark.parametrize(("count", "are_whole"), [(18, True), (26, False)])
+@pytest.mark.parametrize(("count", "are_whole"), [(10, True), (26, False)])
 async def test_streams_under_a_lowered_quota_are_stored_at_once_or_wait(
     monkeypatch, count, are_whole
 ):
