@@ -20,9 +20,10 @@ from timeball.client.api.base import Forwarder
 from timeball.client.api.client import Client
 from timeball.client.api.facts import LOGGED, items_through_log, through_log
 from timeball.client.api.sync_client import SyncClient
+from timeball.client.api.task_waits import WAITER
 from timeball.client.runtime.running import WATCH, calling_execution, result_of, watching
 from timeball.client.transport.http1 import ClientClosed
-from timeball.client.transport.scopes import can_wait_for, current_loop
+from timeball.client.transport.scopes import ContextValue, can_wait_for, current_loop
 
 _METHODS = [
     (name, inspect.isasyncgenfunction(method))
@@ -65,6 +66,8 @@ class ProxyTarget:
         self.write_checkpoint = write_checkpoint
         self.handover_of = handover_of
         self.loop = loop or asyncio.get_running_loop()
+        self.waits: dict[str, Any] = {}
+        """By queue, the `TaskWaits` of a worker."""
         self._iterators: dict[int, AsyncGenerator[Any]] = {}
         self._numbers = itertools.count()
 
@@ -78,7 +81,9 @@ class ProxyTarget:
         """Start a request; from any thread."""
         if not can_wait_for(self.loop):
             raise ClientClosed("the worker has stopped, so its client cannot be used")
-        return self.client.surroundings.start_from_thread(self._perform(request), self.loop)
+        # A pool's thread knows its execution from no context variable, so the loop would not.
+        with ContextValue(WAITER, calling_execution() or WAITER.get()):
+            return self.client.surroundings.start_from_thread(self._perform(request), self.loop)
 
     def perform(self, request: Request) -> Any:
         """Perform a request, blocking this thread. Raises RuntimeError in the event loop."""

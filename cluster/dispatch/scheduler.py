@@ -475,6 +475,15 @@ class Scheduler(SchedulerHooks):
         """Schedule executions again according to their current state."""
         self.applied(executions)
 
+    def move_up(self, execution: Execution, in_line_ms: int) -> None:
+        """Let a due execution stand in line as if it had come due earlier, until it is refiled."""
+        entry = self.limits.gates.entries.get(execution)
+        filed_ms = execution.due_ms if entry is None else entry.order[1]
+        if in_line_ms < filed_ms and execution in self._places:
+            self.ready.moved_up[execution] = in_line_ms
+            self.reschedule([execution])
+            self.ready.moved_up.clear()
+
     def _refile(self, queue: str) -> bool:
         """Begin to make a queue's due executions ready again. Return False if it has none.
 

@@ -37,6 +37,7 @@ from timeball.cluster.services.full_queues import FullQueues
 from timeball.cluster.services.inbox_waits import InboxWaits
 from timeball.cluster.services.outbox_reports import OutboxReports
 from timeball.cluster.services.recent_declarations import RecentDeclarations
+from timeball.cluster.services.task_waits import TaskWaits
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.declarations import MAX_DECLARATIONS, Subject
@@ -147,6 +148,7 @@ class Services:
     cancel_waiters: CancelWaiters = field(default_factory=CancelWaiters)
     awaited_tasks: AwaitedTasks = field(default_factory=AwaitedTasks)
     inbox_waits: InboxWaits = field(default_factory=InboxWaits)
+    task_waits: TaskWaits = field(default_factory=TaskWaits)
     declaration_holds: Holds = field(default_factory=Holds)
     recent_declarations: RecentDeclarations = field(default_factory=RecentDeclarations)
     unapplied: dict[Subject, tuple[Finding, bool, float]] = field(default_factory=dict)

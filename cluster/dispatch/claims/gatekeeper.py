@@ -182,7 +182,8 @@ class Gatekeeper:
             if partition:
                 self.table.move_home(lane, partition)
         self._join_round(lane, execution.due_ms, execution.sequence, turn)
-        order = (-definition_of(execution).priority, execution.due_ms, execution.sequence)
+        in_line_ms = self._ready.in_line_ms(execution)
+        order = (-definition_of(execution).priority, in_line_ms, execution.sequence)
         entry = self.entries[execution] = LaneEntry(execution, lane, order, uses)
         # At its deadline the run resumes without the `ACQUIRE`, and so needs another lane.
         if table is not None and table.awaited_acquire(now_ms) is not None:
@@ -195,7 +196,7 @@ class Gatekeeper:
             self._restart(lane)
         lane.add(entry)
         assert lane.queue is not None
-        lane.queue.add(execution.due_ms)
+        lane.queue.add(in_line_ms)
         self.table.count_waiting(lane, 1)
         if (gathering := lane.batch) is not None and lane.gate is gathering.gate:
             is_older = execution.due_ms + gathering.wait_ms < gathering.until_ms

@@ -67,6 +67,8 @@ class ReadyWork:
         """The queues that have due executions in lanes. The `Gatekeeper` pushes only the heads."""
         self.unlike: dict[Execution, tuple[str, ...]] = {}
         """The further tags that declined executions require; see `declines`."""
+        self.moved_up: dict[Execution, int] = {}
+        """While an execution is filed again, the earlier time by which it stands in line."""
         self.rosters: dict[str, Roster] = {}
         """The workers of each queue in which needs depend on them, as during some deploys."""
         self.owners: dict[str, dict[str, frozenset[str]]] = {}
@@ -80,6 +82,10 @@ class ReadyWork:
         """
         self._counted: dict[Execution, tuple[str, Needs, str, KeyRight]] = {}
         """Where each is counted in `keyed`. Its job may change before it is discarded."""
+
+    def in_line_ms(self, execution: Execution) -> int:
+        """Return the time that decides an execution's place among those of its priority."""
+        return self.moved_up.get(execution, execution.due_ms)
 
     def needs(self, execution: Execution) -> Needs:
         """Return what an execution needs of a claim."""
@@ -177,7 +183,7 @@ class ReadyWork:
         else:  # a run that has begun keeps its definition when its schedule is edited
             priority = definition_of(execution).priority
             payload = payload_of(execution)
-        due_ms = execution.due_ms
+        due_ms = self.in_line_ms(execution) if self.moved_up else execution.due_ms
         sequence = execution.sequence
         ready = self._queues.get(name)
         if ready is None:

@@ -389,6 +389,10 @@ class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     heeds_pause: bool = False  # ignored below feature level 21
     """With `activity`: the worker can keep its task waiting while the cluster is paused."""
     origin: str = ""  # ignored below feature level 23
+    keeps_key: bool = False  # feature level 24, like the next
+    """With `activity`: the task waits in the middle of its code, so its key must not be free."""
+    borrower: tuple[int, int] | None = None
+    """With `keeps_key`: the execution that it waits for, and that may use its key meanwhile."""
 
 
 class Suspension(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -936,7 +936,13 @@ class Recorder:
         if rng.random() < 0.15:
             activity = rng.choice([*durable.Activity, durable.Activity.IDLE])
             heeds = rng.random() < 0.5
-            return durable.CheckpointWrite(*hold, "$watch", activity=activity, heeds_pause=heeds)
+            lent = {
+                "keeps_key": rng.random() < 0.5,
+                "borrower": rng.choice(self.tokens or [hold])[:2],
+            }
+            return durable.CheckpointWrite(
+                *hold, "$watch", activity=activity, heeds_pause=heeds, **lent
+            )
         if rng.random() < 0.3:
             request, (job, nominal_ms, _) = (
                 f"m{rng.randrange(20)}",

@@ -65,6 +65,14 @@ RULES = (
         ["test_time_limit_of_an_idle_run_starts_no_step_and_loses_no_message"],
     ),
     Mutant(
+        "waiting-task-frees-its-key",
+        "A task that waits in the middle of its code keeps its key from all but the awaited job.",
+        f"{DURABLE}/idle.py::set_activity",
+        "(keeps_key or job.options.hold_key)",
+        "job.options.hold_key",
+        ["test_waiting_task_keeps_its_key_from_all_but_the_awaited_job"],
+    ),
+    Mutant(
         "pause-holds-the-idle-lease-of-any-worker",
         "A worker that cannot wait out the cluster's pause may declare its idle lease active.",
         f"{DURABLE}/idle.py::change",

@@ -11,14 +11,22 @@ from timeball.cluster.state.apply.durable.deadlocks import fail_deadlocked_calls
 from timeball.cluster.state.apply.durable.tables import table_of
 from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.indexes.key_holders import key_right
-from timeball.cluster.state.model.records import Execution
-from timeball.cluster.state.schema.durable import Activity
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.schema.durable import Activity, CheckpointWrite
+from timeball.cluster.state.schema.feature_levels import TASK_WAITS
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS
 from timeball.cluster.state.store import Store, count_key
 
 
-def change(store: Store, execution: Execution, wanted: Activity, heeds_pause: bool) -> Activity:
+def change(store: Store, execution: Execution, item: CheckpointWrite) -> Activity:
     """Apply a worker's request, and return the activity of its lease."""
+    wanted = item.activity
+    heeds_pause = item.heeds_pause
+    assert wanted is not None
+    keeps_key = item.keeps_key and store.level >= TASK_WAITS
+    if keeps_key and wanted is Activity.IDLE:
+        table_of(store, execution)
+        _lend_key(store, execution, item.borrower)
     if execution.table is None:
         return Activity.ACTIVE
     # Other workers would wait for this until their time limit, and lose a message to it.
@@ -28,19 +36,36 @@ def change(store: Store, execution: Execution, wanted: Activity, heeds_pause: bo
         if execution.table.activity is Activity.ACTIVE:  # a repeat
             return Activity.ACTIVE
         # A returning lease is counted, and must not count against itself in the checks below.
-        set_activity(store, execution, Activity.IDLE)
+        set_activity(store, execution, Activity.IDLE, keeps_key)
         wanted = _admitted_as(store, execution)
         if wanted is Activity.ACTIVE and not _has_places(store, execution):
             wanted = Activity.RETURNING
-    set_activity(store, execution, wanted)
-    if wanted is Activity.IDLE:
+    set_activity(store, execution, wanted, keeps_key)
+    # With `keeps_key`, the pending calls are not all that it waits for.
+    if wanted is Activity.IDLE and not keeps_key:
         fail_deadlocked_calls(store, execution)
     # The leader must learn that the lease has freed or taken a place.
     store.touched.append(execution)
     return wanted
 
 
-def set_activity(store: Store, execution: Execution, activity: Activity) -> None:
+def _lend_key(store: Store, lender: Execution, identity: tuple[int, int] | None) -> None:
+    borrower = None if identity is None else store.execution_to_change(*identity)
+    if borrower is None or borrower.state is not ExecutionState.SCHEDULED:
+        return
+    job = lender.job
+    key = job.options.concurrency_key
+    if not key or (borrower.job.queue, borrower.job.options.concurrency_key) != (job.queue, key):
+        return
+    table = table_of(store, borrower)
+    if not table.holds_key:  # a holder is indexed under its lender, and needs none
+        table.key_lender = job.id, lender.nominal_ms
+        store.touched.append(borrower)
+
+
+def set_activity(
+    store: Store, execution: Execution, activity: Activity, keeps_key: bool = False
+) -> None:
     """Change the activity of a leased execution, and what it is counted in."""
     table = table_of(store, execution)
     job = execution.job
@@ -60,7 +85,7 @@ def set_activity(store: Store, execution: Execution, activity: Activity) -> None
         store.limits.count_places(execution.token, -1)
         index.keys.discard_lease(execution)
         # With `hold_key`, an idle lease keeps other jobs of its key out, as a suspension does.
-        if job.options.hold_key and has_limited_key(store, job):
+        if (keeps_key or job.options.hold_key) and has_limited_key(store, job):
             index.keys.add(execution)
     elif activity is Activity.RETURNING:
         index.returning[execution] = None

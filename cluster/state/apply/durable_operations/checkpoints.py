@@ -72,7 +72,7 @@ def _write(store: Store, item: CheckpointWrite) -> Written:
     if execution is None:
         return Written(_why_not_held(store, item))
     if item.activity is not None and store.level >= feature_levels.IDLE_LEASES:
-        activity = idle.change(store, execution, item.activity, item.heeds_pause)
+        activity = idle.change(store, execution, item)
         return Written(WriteStatus.STORED, activity=activity)
     if item.append is not None:
         return _append(store, execution, item.append)
