@@ -15,6 +15,7 @@ and the process kills itself and its descendants after `ORPHAN_GRACE_MS`.
 """
 
 import contextlib
+import faulthandler
 import importlib
 import io
 import logging
@@ -32,6 +33,7 @@ from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 
+from timeball._system import WINDOWS
 from timeball.client.api.current import use_client
 from timeball.client.api.proxy import client_proxy
 from timeball.client.errors import LeaseLost
@@ -158,8 +160,13 @@ class Finished(NamedTuple):
     warnings: tuple[str, ...] | None = None
 
 
-def serve(pipe: Connection) -> None:
-    """Run the handlers that arrive over the pipe, until it closes."""
+def serve(pipe: Connection, crash_report: Connection) -> None:
+    """Run the handlers that arrive over the pipe, until it closes.
+
+    After a fatal signal, `crash_report` gets the stack of the thread that has caused it.
+    """
+    descriptor = 2 if WINDOWS else crash_report.fileno()  # on Windows it has only a handle
+    faulthandler.enable(descriptor, all_threads=False, c_stack=False)
     process_tree.become_root()
     multiprocessing.current_process().daemon = False  # else multiprocessing refuses children
     # A service manager signals every process of the service: the worker drains, and its handlers
@@ -277,7 +284,7 @@ class _Child:
             # Progress is sent only at intervals, so the latest may still be unsent.
             last = (context.packed_progress, context.warnings)
             # The pool kills a process that has children left, which ends those too.
-            self._send(Finished(outcome, process_tree.has_children(), follow_ups, *last))
+            self._send(Finished(outcome, process_tree.has_leftovers(), follow_ups, *last))
 
     def _send(self, message: Finished | Imported | Update | ClientCall) -> None:
         with contextlib.suppress(OSError), self._send_lock:  # `_listen` handles a dead worker

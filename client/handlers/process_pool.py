@@ -94,6 +94,8 @@ _NAME_PREFIX = "timeball-"
 END_GRACE_MS = 750
 """How long an interrupted handler may take to end; less than a stopping worker waits."""
 _FINISH_POLL_S = 0.25
+_CRASH_REPORT_BYTES = 65_536
+_CRASH_FRAMES = 30
 _ORPHAN_KILL_S = 2
 """A process ends itself a second after its worker's death, unless C code holds its GIL."""
 
@@ -251,17 +253,22 @@ class _Process:
         """The tasks that it is known to have loaded."""
         ours, theirs = multiprocessing.Pipe()
         self._pipe: Connection = ours
-        self._process = Process(target=serve, args=(theirs,), name=_NAME_PREFIX + name, daemon=True)
+        self._crash_report, their_report = multiprocessing.Pipe(duplex=False)
+        self._process = Process(
+            target=serve, args=(theirs, their_report), name=_NAME_PREFIX + name, daemon=True
+        )
         self._lock = threading.Lock()
         self._killed = False
         try:
             self._process.start()
         except OSError as error:
             ours.close()
+            self._crash_report.close()
             raise ProcessDied(f"the handler's process could not be started: {error}") from error
         finally:
             # While the worker holds this end, the death of the process would not end the pipe.
             theirs.close()
+            their_report.close()
         self._guard: OrphanGuard | None = None
         if sys.platform != "win32":
             with contextlib.suppress(OSError):  # an image may have no shell
@@ -324,6 +331,7 @@ class _Process:
         self._process.join(1)
         with self._lock:
             self._pipe.close()
+            self._crash_report.close()
 
     @property
     def _pid(self) -> int:
@@ -375,5 +383,14 @@ class _Process:
         self._process.join(1)
         code = self._process.exitcode
         if code is not None and code < 0:
-            return f"the handler's process was killed by {process_tree.signal_name(-code)}"
+            name = process_tree.signal_name(-code)
+            return f"the handler's process was killed by {name}{self._crash_stack()}"
         return f"the handler's process ended with exit code {code}"
+
+    def _crash_stack(self) -> str:
+        """Return the frames that `faulthandler` has written, innermost first, or ""."""
+        if sys.platform == "win32" or not self._crash_report.poll():
+            return ""
+        report = os.read(self._crash_report.fileno(), _CRASH_REPORT_BYTES).decode(errors="replace")
+        frames = [line for line in report.splitlines() if line.startswith("  File ")]
+        return "".join(f"\n{line}" for line in frames[:_CRASH_FRAMES])

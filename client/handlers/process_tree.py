@@ -17,8 +17,9 @@ import sys
 import threading
 from collections import defaultdict
 from collections.abc import Collection
+from operator import attrgetter
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
@@ -51,17 +52,38 @@ def signal_name(number: int) -> str:
     return {each.value: each.name for each in signal.Signals}.get(number, f"signal {number}")
 
 
-def has_children() -> bool:
-    """Whether this process has children that it has not waited for; False if it cannot know."""
+def has_leftovers() -> bool:
+    """Whether this process has children beside its libraries' helpers; False if it cannot know."""
     if not hasattr(os, "WNOHANG"):
         return False
     try:
         # This may take a child's exit code. That is harmless: the handler has ended, and after a
         # True the pool kills this process.
-        os.waitpid(-1, os.WNOHANG)
+        ended, _ = os.waitpid(-1, os.WNOHANG)
     except ChildProcessError:
         return False
-    return True
+    running = descendants(os.getpid())
+    # Without /proc none are listed, so any child counts.
+    return bool(ended or not running or running - _helpers())
+
+
+def _helpers() -> set[int]:
+    """Return the processes that `multiprocessing` and joblib keep for later calls."""
+    loky = "joblib.externals.loky"
+    return {
+        _member("multiprocessing.resource_tracker", "_resource_tracker._pid"),
+        _member("multiprocessing.forkserver", "_forkserver._forkserver_pid"),
+        _member(f"{loky}.backend.resource_tracker", "_resource_tracker._pid"),
+        *(_member(f"{loky}.reusable_executor", "_executor._processes") or ()),
+    }
+
+
+def _member(module: str, path: str) -> Any:
+    """Return None if the module is not imported, or this version lacks the member."""
+    try:
+        return attrgetter(path)(sys.modules.get(module))
+    except AttributeError:
+        return None
 
 
 def terminate_descendants(root: int) -> None:
@@ -137,9 +159,13 @@ def _trees(pending: list[int], children: dict[int, list[int]]) -> set[int]:
 
 
 def reap_orphans() -> None:
-    """Continue in a child if this process adopts orphans and has no other threads."""
+    """Continue in a child if this process adopts orphans, and would lose nothing by that."""
     # A fork copies only the calling thread, so the worker would lose any others.
     if sys.platform != "linux" or threading.active_count() > 1 or not _adopts_orphans():
+        return
+    # The child could not wait for the program's earlier subprocesses. One in another session, as a
+    # directory's node is, has been detached.
+    if any(_is_in_own_session(pid) for pid in descendants(os.getpid())):
         return
     names = ("CHLD", "TERM", "INT", "HUP", "QUIT", "USR1", "USR2")
     signals = {signal.Signals[f"SIG{name}"] for name in names}
@@ -150,6 +176,13 @@ def reap_orphans() -> None:
     os.setsid()  # else a terminal's Ctrl-C would arrive twice
     _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # it is killed when its parent ends
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _is_in_own_session(pid: int) -> bool:
+    try:
+        return os.getsid(pid) == os.getsid(0)
+    except ProcessLookupError:
+        return False
 
 
 def _reap(worker: int, signals: set[signal.Signals]) -> NoReturn:

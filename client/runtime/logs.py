@@ -18,6 +18,7 @@ from datetime import UTC, datetime
 from typing import Any, Literal
 
 from timeball._system import terminal
+from timeball.client.runtime.lost_output import discard_unwritable_output
 from timeball.client.runtime.running import EXECUTION
 from timeball.client.runtime.stderr_handler import StderrHandler
 
@@ -152,4 +153,6 @@ def flush_each_printed_line() -> None:
     """
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True, write_through=False)
-    terminal.escape_unencodable()  # or a `print` could fail its job
+    # Without these, a `print` could fail its job.
+    terminal.escape_unencodable()
+    discard_unwritable_output()

@@ -21,7 +21,7 @@ READS = re.compile(
 )
 PATCHES = re.compile(
     r"set_task_factory|setLogRecordFactory|meta_path|register_at_fork|execute_wrappers?|event_hooks"
-    r"|event\.listen\w*|signal\.signal|sys\.(set\w+|addaudithook)|threading\.set\w+|=.+"
+    r"|FileIO\.write|event\.listen\w*|signal\.signal|sys\.(set\w+|addaudithook)|threading\.set\w+|=.+"
     r"|run_and_clear_commit_hooks"
 )
 PRIVATE = re.compile(r"_(?!timeball_|replace$|asdict$|fields$|field_defaults$)[a-z]\w*")

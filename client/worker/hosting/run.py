@@ -171,6 +171,7 @@ def run_worker(
 
 def run_in_program(settings: WorkerSettings, connection: ConnectionSettings, drain_ms: int) -> None:
     """Work for `App.run`. A stuck task gets no new process, which would repeat the whole script."""
+    reap_orphans()
     hosting = _Hosting(_stop_timeouts(drain_ms, None, kill_grace_ms=None))
     supervisor = Supervisor(1, drain_ms, duration_ms(settings.lease_ms, "lease"), reload=False)
     _work_alone(settings, connection, hosting, supervisor)
