@@ -13,6 +13,7 @@ from timeball.client.middleware import HandlerMiddleware
 from timeball.client.worker.gathering import Gathering
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import Lease, Outcome, Route
+from timeball.client.worker.stand_in import StandIn
 
 log = logging.getLogger("timeball.worker")
 
@@ -59,6 +60,7 @@ class Shared:
     queues: Mapping[str, QueueOptions]
     counts: Counter[str]
     keeper: LeaseKeeper
+    stand_in: StandIn
     fail: Callable[[Exception], None]
     gathering: Gathering = field(default_factory=Gathering)
 

@@ -80,6 +80,8 @@ TIERS = {
         *_in("integration/client", "client_conformance client_live client_secure durable_cancel"),
         *_in("integration/client", "fencing_postgres store_commands"),
         *_of("integration/client/test_stopped_workers.py", "processes_of_an_attempt"),
+        *_of("integration/client/test_held_gil.py", "a_call_of_three_leases"),
+        *_of("integration/client/test_worker_surroundings.py", "no_job_of a_segmentation app_run"),
         "integration/client/test_keys_apart.py::test_jobs_of_one_key_never_overlap[few]",
         *_in("integration/client", "worker_command worker_live worker_replacement worker_signals"),
         *_in("integration/cluster", "backup_live cluster_failures cluster_recover raft_tls"),
@@ -164,6 +166,7 @@ PHASES = {
 NEEDS_LINUX = {
     "reads /proc": (
         *_in("integration/client", "store_memory worker_faults worker_live worker_memory"),
+        *_in("integration/client", "held_gil worker_surroundings"),
         *_in("integration/cluster", "archive_live forked_nodes large_values_memory memory_live"),
         *_in("integration/cluster", "open_files_live"),
         *_in("unit/client/runners", "runner_command"),

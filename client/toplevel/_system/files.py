@@ -5,6 +5,7 @@ import os
 import re
 import sys
 from pathlib import Path
+from typing import IO
 
 if sys.platform == "win32":
     import shutil
@@ -35,6 +36,20 @@ def open_descriptor(path: str | Path, flags: int, mode: int = 0o600) -> int:
     if sys.platform == "win32":
         return windows.open_descriptor(path, flags)
     return os.open(path, flags, mode)
+
+
+def open_nameless(size: int) -> IO[bytes]:
+    """Create a file of zeros that has no name, for `mmap`. Writes go behind them."""
+    file: IO[bytes]
+    if sys.platform == "linux" and hasattr(os, "memfd_create"):  # no directory need be writable
+        file = open(os.memfd_create("timeball"), "r+b")  # noqa: SIM115 (the caller closes it)
+    else:
+        import tempfile  # slow to import
+
+        file = tempfile.TemporaryFile()  # noqa: SIM115
+    file.truncate(size)
+    file.seek(size)
+    return file
 
 
 def file_system_type(path: Path) -> str:

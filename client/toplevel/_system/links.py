@@ -54,6 +54,25 @@ def start(
     return child, ours
 
 
+def descriptors_to_pass(link: socket.socket) -> list[int]:
+    """Return the `pass_fds` of a child to which `lend` will give a socket."""
+    return [] if sys.platform == "win32" else [link.fileno()]
+
+
+def lend(link: socket.socket, child_pid: int) -> str:
+    """Return the text with which a child calls `borrowed`."""
+    if sys.platform == "win32":
+        return link.share(child_pid).hex()
+    return str(link.fileno())
+
+
+def borrowed(text: str) -> socket.socket:
+    """Return the socket that the parent has lent."""
+    if sys.platform == "win32":
+        return socket.fromshare(bytes.fromhex(text))
+    return socket.socket(fileno=int(text))
+
+
 def inherited(number: int) -> socket.socket:
     """Return the child's end of the socket. Its own children do not inherit it."""
     if sys.platform == "win32":

@@ -159,6 +159,23 @@ def inherited_sockets() -> list[int]:
     return list(map(int, sys.argv[1:]))
 
 
+def is_running_parent(pid: int) -> bool:
+    """Return False if the parent with this id has ended, or a signal or debugger has stopped it."""
+    if sys.platform == "win32":  # it has no such signal, and does not change a parent's id
+        return True
+    if os.getppid() != pid:
+        return False
+    state = b""
+    with suppress(OSError):
+        if sys.platform == "linux":
+            # The name in parentheses may itself contain ")".
+            state = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2]
+        else:
+            command = ["/bin/ps", "-o", "state=", "-p", str(pid)]
+            state = subprocess.run(command, capture_output=True, check=False).stdout
+    return not state.lstrip().startswith((b"T", b"t"))
+
+
 def lower_priority(niceness: int) -> None:
     """Let other processes have the CPU first, as far as the system allows."""
     if sys.platform == "win32":

@@ -39,7 +39,7 @@ def launch(path: Path, start_lock: int, errors: int) -> None:
     python = processes.standalone_python()
     user = users.as_owner_of(path)
     # The node must import the same Timeball as this program, which may have changed `sys.path`.
-    environment = _variables() | {"PYTHONPATH": os.pathsep.join(_import_path())}
+    environment = _variables() | {"PYTHONPATH": os.pathsep.join(import_path())}
     try:
         if user:
             _check_reachable(path, python, user)
@@ -74,7 +74,7 @@ def _variables() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if name.startswith(_INHERITED)}
 
 
-def _import_path() -> list[str]:
+def import_path() -> list[str]:
     """Put the program's own directories last: its `secrets.py` must not hide the standard one."""
     paths = list(map(os.path.abspath, sys.path))
     standard = os.path.dirname(os.__file__)

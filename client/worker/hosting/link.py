@@ -1,6 +1,7 @@
 """The socket between a supervisor and one of its worker processes.
 
     process → supervisor   one `Status` per line, and an empty line as a sign of life
+    stand-in → supervisor  `KEPT` or `STUCK`, while C code holds the process's GIL
     supervisor → process   `RELAY`: relay the outboxes from now on
                            any other byte: end the grace period now
                            end of file: the supervisor has died, so drain and exit
@@ -127,7 +128,7 @@ class SupervisorLink:
         self.on_hurry: Callable[[], None] = lambda: None
         self.on_relay: Callable[[], None] = lambda: None
         """Both are called in another thread."""
-        self._socket = links.inherited(descriptor)
+        self.socket = links.inherited(descriptor)
         self._lock = threading.Lock()
         threading.Thread(target=self._listen, args=(drain_ms,), daemon=True).start()
 
@@ -141,11 +142,11 @@ class SupervisorLink:
         """Notify the supervisor, if it is alive; from any thread. None is a sign of life."""
         # The event loop and the deadline's thread both send, and their lines must not mix.
         with contextlib.suppress(OSError), self._lock:
-            self._socket.sendall((b"" if status is None else msgspec.json.encode(status)) + b"\n")
+            self.socket.sendall((b"" if status is None else msgspec.json.encode(status)) + b"\n")
 
     def _listen(self, drain_ms: int) -> None:
         with contextlib.suppress(OSError):
-            while order := self._socket.recv(1):
+            while order := self.socket.recv(1):
                 if order == RELAY:
                     self.on_relay()
                 else:

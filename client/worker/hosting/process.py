@@ -274,6 +274,10 @@ class WorkerProcess:
         # Windows has no `exec`, and a program from standard input or a prompt cannot run again.
         can_exec = os.name == "posix" and sys.argv[0] not in ("", "-")
         can_restart = self._link is not None or can_exec
+        session.stand_in.stuck_drain_ms = self._timeouts.recycle_drain_ms
+        if self._link is not None:
+            session.stand_in.supervisor = self._link.socket
+            session.stand_in.is_replaceable = self._timeouts.kill_grace_ms is not None
         if self._timeouts.kill_grace_ms is not None and can_restart:
             session.stopping_handlers.grace_ms = self._timeouts.kill_grace_ms
             session.stopping_handlers.on_stuck = self._replace

@@ -13,11 +13,13 @@ connection or thread with another. The first one starts alone: broken code is re
 
 The process of the lowest remaining slot relays the outboxes.
 
-A process that retires is replaced while it finishes its jobs. When a process has ended, the
-supervisor reports the jobs that it abandoned. A worker that had no supervisor and must be replaced
-runs one itself, and then ends its stuck threads with `hand_over`.
+A worker's only process is replaced while it retires, that is, finishes its jobs. One of several is
+replaced after its end, because its index may stand for a GPU or a port. When a process has ended,
+the supervisor reports the jobs that it abandoned. A worker that had no supervisor and must be
+replaced runs one itself, and then ends its stuck threads with `hand_over`.
 
-The supervisor kills a process in which no thread can run, 30 s after its leases have expired.
+The supervisor kills a process in which no thread can run, 30 s after its leases have expired, or
+at once if its stand-in says that it is stuck.
 """
 
 from __future__ import annotations
@@ -37,6 +39,7 @@ from typing import TYPE_CHECKING, NoReturn
 import msgspec
 
 from timeball._system import WINDOWS, links, signals
+from timeball._system.lease_board import KEPT, STUCK
 from timeball.client.handlers import process_tree
 from timeball.client.worker.hosting.discovery import WorkerStartError
 from timeball.client.worker.hosting.health.metrics import ProcessCounters
@@ -65,9 +68,9 @@ MAX_DELAY_S = 30.0
 STABLE_S = 10.0
 """A process that has worked for this long resets its slot's restart delay."""
 SILENCE_S = 30.0
-"""A process is killed if none of its threads has run for a lease duration plus this time."""
+"""A process is killed if neither it nor its stand-in was heard for a lease plus this time."""
 MAX_RETIRING = 4
-"""Per slot. Beyond that, a replacement waits until one of them has ended."""
+"""Beyond that, a replacement waits until one of them has ended."""
 CRASH_LOOP_DELAY_S = 4 * FIRST_DELAY_S
 """The restart delay after three failures in a row."""
 INDEX_VARIABLE = "TIMEBALL_PROCESS_INDEX"
@@ -114,6 +117,9 @@ class _Process:
         self.report = Report()
         self.silent_polls = 0
         """Counted rather than timed, because the supervisor may have been suspended too."""
+        self.kept_polls = 0
+        """How many of those had passed when its stand-in last kept its leases."""
+        self.is_stuck = False
         self.started_ns = time.time_ns()
         self.ready_s: float | None = None
         self.last: Status | None = None
@@ -127,12 +133,18 @@ class _Process:
         with contextlib.suppress(OSError):
             while data := self.link.recv(65_536):
                 self._unread += data
-                self.silent_polls = 0
         *lines, self._unread = self._unread.split(b"\n")
         statuses = []
-        for line in filter(None, lines):
-            with contextlib.suppress(msgspec.DecodeError):  # its start was read before `exec`
-                statuses.append(msgspec.json.decode(line, type=Status))
+        for line in lines:
+            if line == KEPT:
+                self.kept_polls = self.silent_polls
+            elif line == STUCK:
+                self.is_stuck = True
+            else:
+                self.silent_polls = self.kept_polls = 0
+                # It may be empty, or its start was read before `exec`.
+                with contextlib.suppress(msgspec.DecodeError):
+                    statuses.append(msgspec.json.decode(line, type=Status))
         return statuses
 
     def ask_to_relay(self) -> None:
@@ -195,6 +207,7 @@ class Supervisor:
         self._reports: list[Abandoned] = []
         self._silence_s = lease_ms / 1_000 + SILENCE_S
         self._slots = [_Slot(number) for number in range(1, processes + 1)]
+        self._max_retiring = MAX_RETIRING if processes == 1 else 0
         self._drain_s = drain_ms / 1_000
         self._watcher = SourceWatcher() if reload else None
         self._watch_s = 0.0
@@ -364,7 +377,7 @@ class Supervisor:
                 self._ended(slot, process, code)
             # Its slot gets a new process while it finishes its jobs. The bound keeps processes with
             # long jobs from piling up.
-            elif process.retiring and len(self._retiring) < MAX_RETIRING * len(self._slots):
+            elif process.retiring and len(self._retiring) < self._max_retiring:
                 self._retiring.append(process)
                 slot.process = None
                 slot.delay_s = 0.0
@@ -394,6 +407,7 @@ class Supervisor:
         pid = process.popen.pid
         for status in process.receive():
             self._note(process, status)
+        unheard_s = (process.silent_polls - process.kept_polls) * POLL_S
         if code is not None:
             process.link.close()
             # Programs that its handlers have started must end before their jobs are retried.
@@ -407,11 +421,15 @@ class Supervisor:
             log.error("process %d did not stop in time: killing it", pid)
             process.popen.send_signal(signals.KILL)
             process.kill_s = float("inf")
+        elif process.is_stuck:
+            log.error("process %d is stuck in C code that holds the GIL: killing it", pid)
+            process.popen.send_signal(signals.KILL)
+            process.is_stuck = False
         # A process that is still starting has no leases, and an import may hold the GIL for long.
-        elif process.last is not None and process.silent_polls * POLL_S >= self._silence_s:
+        elif process.last is not None and unheard_s >= self._silence_s:
             log.error("process %d has not responded for %g s: killing it", pid, self._silence_s)
             process.popen.send_signal(signals.KILL)
-            process.silent_polls = 0
+            process.silent_polls = process.kept_polls = 0
         return code
 
     def _note(self, process: _Process, status: Status) -> None:

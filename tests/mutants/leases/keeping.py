@@ -31,6 +31,22 @@ RULES = (
         ["test_heartbeats_go_on_while_a_slow_report_has_the_only_connection"],
     ),
     Mutant(
+        "stand-in-serves-a-stopped-worker",
+        "The stand-in extends no lease of a worker that is stopped.",
+        "client/worker/stand_in_main.py::Keeper._act",
+        "if not processes.is_running_parent(self._settings.worker_pid):",
+        "if False:",
+        ["test_the_stand_in_acts_only_for_a_worker_that_is_not_stopped"],
+    ),
+    Mutant(
+        "claim-that-the-stand-in-withdrew-runs",
+        "The jobs of a claim that the stand-in may have withdrawn do not run.",
+        "client/worker/stand_in.py::StandIn.note_leases",
+        "return sent_ms > board.withdrawn_ms",
+        "return True",
+        ["test_the_jobs_of_a_claim_that_the_stand_in_has_withdrawn_are_released"],
+    ),
+    Mutant(
         "failed-lookup-forgets-the-addresses",
         "A connection uses a name's old addresses while its lookups fail.",
         "client/toplevel/_names.py::_Name._look_up",

@@ -9,12 +9,14 @@ import pytest
 
 from timeball.client import Client, Worker
 from timeball.client.worker import watchdog
+from timeball.client.worker.stand_in import StandIn
 
 HEARTBEAT = "/v1/executions/heartbeat"
 
 
 @pytest.fixture
-def peer(kit):
+def peer(kit, monkeypatch):
+    monkeypatch.setattr(StandIn, "start", lambda *_, **__: None)  # its heartbeats would count too
     with kit.serving() as serving:
         yield serving
 

@@ -228,5 +228,5 @@ async def test_a_lease_that_expires_in_a_frozen_process_is_logged_with_its_cause
     async with Worker(client := cluster.client(), "default", crunch):
         job = await client.create(retry=THRICE)
         await cluster.advance(minutes=1)
-    named = [line for line in caplog.messages if "held the GIL" in line]
+    named = [line for line in caplog.messages if "could not run" in line]
     assert [job.execution_id in line for line in named] == ([] if cause == "outage" else [True])
