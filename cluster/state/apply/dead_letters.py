@@ -17,6 +17,7 @@ from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.records import Execution, ExecutionState, JobState
 from timeball.cluster.state.model.transitions import TransitionEvent
 from timeball.cluster.state.model.workflows import workflow_id_of
+from timeball.cluster.state.schema.api_keys import in_scope
 from timeball.cluster.state.schema.feature_levels import REFUSED_REPEATS
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, PurgeDead, Replay
 from timeball.cluster.state.schema.results import ItemResult
@@ -109,16 +110,18 @@ def purge_dead(store: Store, operation: PurgeDead) -> list[ItemResult]:
 
 def _purge(store: Store, job_id: int, nominal_ms: int, token: int) -> ItemResult:
     execution = _dead(store, job_id, nominal_ms, token)
-    hold = store.durable.keys.dead.get((job_id, nominal_ms))
     if isinstance(execution, Execution):
         delete_dead(store, execution, REQUESTED)
         store.durable.keys.discard_dead((job_id, nominal_ms))
         store.counters.purged += 1
-    elif execution is ItemResult.UNKNOWN and hold is not None:
-        # The archives may have lost the letter or let it expire, and its key must still be freed.
-        purge_absent(store, hold.queue, job_id, nominal_ms, token=0)
-    else:
+        return ItemResult.ACCEPTED
+    # The archives may have lost the letter or let it expire, and its key must still be freed.
+    hold = store.durable.keys.dead.get((job_id, nominal_ms))
+    if hold is None or store.execution(job_id, nominal_ms) is not None:
         return execution
+    if store.scope and not in_scope(store.scope)(hold.queue):
+        return execution
+    purge_absent(store, hold.queue, job_id, nominal_ms, token=0)
     return ItemResult.ACCEPTED
 
 

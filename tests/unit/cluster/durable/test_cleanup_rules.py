@@ -134,6 +134,16 @@ def test_a_holder_keeps_its_key_from_others_until_it_ends(driver):
     assert driver.can_claim(other)
 
 
+def test_a_purge_for_another_queue_leaves_a_dead_holder_its_key(driver):
+    holder, other = driver.submit(options=HOLDS), driver.submit(options=Options("k"))
+    driver.fail(holder)
+    purge = op.PurgeDead([(holder.job.id, holder.nominal_ms, 0)])
+    driver.apply(op.Scoped(("elsewhere",), purge))
+    assert not driver.can_claim(other)
+    driver.apply(op.Scoped(("q",), purge))
+    assert driver.can_claim(other)
+
+
 @pytest.mark.parametrize("middle_key", ["k", ""])
 def test_a_replayed_holder_lends_its_key_to_a_grandchild_created_while_it_was_dead(
     driver, middle_key
