@@ -117,6 +117,7 @@ NOT_IN_SNAPSHOTS = fields(
     TaskDeclarations="changes",
     Declarations="_by_module",
     DurableIndex="stopped left_over abandoned shortages returning",
+    KeyHolders="freed",
     NamedLimits="changed _checks _epoch _rules",
     KeyState="epoch",
     Recurrence="after_end",
@@ -263,7 +264,7 @@ def sample_states():
     busy.apply(SetTenantPaused("acme", True))
     busy.apply(Audited("app", "signIn", note=AuditNote(note.retention)))
     others = [durable_state(), limited_state(), requests_state(), copies_state(), erased_state()]
-    return [*machines, driver.machine, busy.machine, *others, restored_state()]
+    return [*machines, driver.machine, busy.machine, dead_holder_state(), *others, restored_state()]
 
 
 def restored_state():
@@ -276,6 +277,18 @@ def restored_state():
     run = job, driver.apply(TriggerJob(job)).nominal_ms
     (token,) = driver.apply(Claim("w", "", 1_000, [run]))
     driver.apply(Succeed([Success(*run, token, b"\xc0")]))
+    return driver.machine
+
+
+def dead_holder_state():
+    """Dead letters that hold a key, of which one has borrowed it."""
+    driver = DurableDriver()
+    options = Options("k", hold_key=True)
+    parent = driver.submit(options=options)
+    child = driver.call(parent, "call", options=options)
+    driver.suspend(parent, "call")
+    driver.fail(child)
+    driver.fail(parent)
     return driver.machine
 
 

@@ -642,6 +642,24 @@ class Recorder:
                 upload = UploadGraph(self.graph_part(), name)
                 self.apply(index + 2, [Release([(*name, run.token)]), chosen, upload])
 
+    def record_dead_holders(self) -> None:
+        """Append entries in which dead letters hold a key, and are replayed, purged or left."""
+        self.apply(self.entries[-1][0] + 1, [SetBudget(Budget())])
+        for key, end in (("a", operations.Replay), ("b", operations.PurgeDead), ("c", None)):
+            index = self.entries[-1][0] + 1
+            job = NewJob("held", b"\xc0", options=Options(key, hold_key=True))
+            self.apply(index, [CreateJobs("", [job, job])])
+            first_id = index * operations.NUMBERED_PER_ENTRY
+            runs = [self.machine.job(first_id + place).executions for place in range(2)]
+            first, second = [(run.job.id, run.nominal_ms) for run in runs]
+            claim = Claim("w0", "", 5_000, [second, first])
+            self.apply(index + 1, [Claim("w0", "", 5_000, [first, second])])
+            death = operations.Failure(*first, runs[0].token, non_retryable=True)
+            self.apply(index + 2, [operations.Fail([death]), claim])
+            assert first in self.machine.durable.keys.dead
+            if end is not None:
+                self.apply(index + 3, [end([(*first, 0)]), claim])
+
     def record_early_claims(self, count: int) -> None:
         """Append entries that also claim the job that they create, or the one that they wake."""
         rng, claim = self.rng, Claim("w0", "", 5_000, [])
@@ -1453,6 +1471,7 @@ def main() -> None:
     recorder.record_backups()
     recorder.record_single_actions()
     recorder.record_full_archive()
+    recorder.record_dead_holders()
     recorder.record_tenants()
     recorder.record_cluster_pause()
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
