@@ -126,6 +126,23 @@ def test_start_at_import_adds_no_worker_to_the_command_or_a_tasks_process(produc
     assert product.timeball("worker", "tasks", "--until-empty").count("opened") == 1
 
 
+def test_schedule_behind_a_flag_stops_only_once_its_worker_has_ended(product):
+    def stopped():
+        return [x.name for x in client.schedules() if x.job.timetable.stopped]
+
+    product.write("main.py", SCHEDULED)
+    source = "from main import *\nwith app.running(): print('ready', flush=True); sys.stdin.read()"
+    with SyncClient(product.url) as client:
+        with_flag = product.start("-c", source, ON="a b")
+        until(lambda: "ready" in with_flag.output())
+        product.python("main.py", ON="a")
+        product.timeball("worker", "main", "--until-empty", ON="a")
+        assert stopped() == []
+        product.finish(with_flag)
+        product.timeball("worker", "main", "--until-empty", "--processes", "2", ON="a")
+        assert stopped() == ["default.b"]
+
+
 def test_prune_removes_only_what_this_code_has_declared(product):
     def declared():
         names = {job.timetable.name.removeprefix("default.") for job in client.jobs(state="active")}
