@@ -120,7 +120,9 @@ class Site:
     async def check(self, release, module="crm.jobs"):
         """Return what the check predicts for schedules and queues. It must pass."""
         report = json.loads(await self.timeball(release, f"deploy check {module} --json"))
-        assert report["jobs"]["findings"] == []
+        # The due runs of the deleted task wait for its return.
+        findings = {(each["severity"], each["task"]) for each in report["jobs"]["findings"]}
+        assert findings <= ({("warning", "crm.tasks.digest")} if release > 1 else set())
         predicted = {}
         for each in report["declarations"]:
             if each.get("beside"):
@@ -223,8 +225,7 @@ async def test_four_deploys_and_a_rollback_have_the_runs_that_the_check_predicts
         name: [b - a for a, b in pairwise(sorted(at_ms for at_ms, _ in site.runs(name)))]
         for name in ("bill", "sync", "digest")
     }
-    assert set(gaps["bill"]) == set(gaps["sync"]) == {STEP_MS}  # each time has run once
-    assert [gap > 60_000 for gap in gaps["digest"] if gap != STEP_MS] == [True]
+    assert {name: set(each) for name, each in gaps.items()} == {name: {STEP_MS} for name in gaps}
     assert [runner.logged_errors(name) for name in cluster.names] == [[]] * 3
 
 

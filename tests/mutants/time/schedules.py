@@ -14,6 +14,30 @@ DECLARATIONS = "cluster/api/writes/declarations"
 
 RULES = (
     Mutant(
+        "stop-drops-due-runs",
+        "A schedule that stops keeps the runs that are due.",
+        "cluster/state/apply/schedule_stops.py::_stop",
+        "store.level < feature_levels.PROVEN_STOPS",
+        "True",
+        ["test_schedule_of_a_deleted_task_stops_and_its_due_runs_wait_for_its_return"],
+    ),
+    Mutant(
+        "returning-schedule-skips-its-times",
+        "A schedule that returns catches up by its own rule.",
+        "cluster/state/apply/timetables.py::end_stop",
+        "store.level < feature_levels.PROVEN_STOPS",
+        "True",
+        ["test_rollback_brings_it_back_with_its_record_and_catches_up_by_its_rule"],
+    ),
+    Mutant(
+        "planned-run-keeps-a-later-offset",
+        "A planned run moves to the earlier time that new zone rules give it.",
+        "cluster/state/apply/timetables.py::_may_move_planned",
+        "store.level >= feature_levels.EARLIER_ZONE_TIMES",
+        "False",
+        ["test_restart_with_new_zone_rules_plans_the_next_run_again"],
+    ),
+    Mutant(
         "declared-schedule-stops-while-declared",
         "A schedule that running code declares does not stop.",
         f"{DECLARATIONS}/code_reconciler.py::CodeReconciler._plan_stop",
