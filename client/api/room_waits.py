@@ -1,9 +1,20 @@
-"""Decides whether an enqueue goes on waiting for room after its timeout, because a job makes it."""
+"""Recognises the requests of a running job, which must not die for lack of room."""
+
+from contextvars import ContextVar
+from typing import Any
 
 from timeball.client.api.blocking_waits import WORKER_LOOP
 from timeball.client.errors import QUEUE_FULL, QUEUE_LEFTOVERS, Overloaded
 from timeball.client.runtime.running import WATCH, calling_execution
 from timeball.client.transport.scopes import loop_and_thread
+
+PROXIED_FOR: ContextVar[Any] = ContextVar("timeball_proxied_for", default=None)
+"""The execution whose handler, in another process, has had its worker make the current call."""
+
+
+def requesting_job() -> Any:
+    """Return the execution for which the current call is made, or None."""
+    return calling_execution() or PROXIED_FOR.get()
 
 
 def keeps_waiting(refusal: Overloaded, queue: str) -> bool:
@@ -11,7 +22,7 @@ def keeps_waiting(refusal: Overloaded, queue: str) -> bool:
 
     Each queue has its own slots in a worker, so the wait holds up only the caller's queue.
     """
-    running = calling_execution()
+    running = requesting_job()
     if running is None or running.must_stop:
         return False
     here = loop_and_thread()

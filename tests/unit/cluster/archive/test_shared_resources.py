@@ -13,8 +13,10 @@ from msgspec.structs import replace
 
 from support.archive.nodes import DAY_MS
 from support.raft_harness import virtual
+from support.tasks import enqueuing
 from timeball.client import (
     After,
+    Client,
     Every,
     NewJob,
     NewStep,
@@ -27,8 +29,10 @@ from timeball.client import (
     task,
 )
 from timeball.client.api.refused_jobs import with_refusals
-from timeball.client.errors import from_problem
+from timeball.client.api.room_waits import requesting_job
+from timeball.client.errors import QUEUE_LEFTOVERS, from_problem
 from timeball.client.messages import Idempotency, LimitUse, OutboxRow
+from timeball.client.testing import VirtualCluster
 from timeball.cluster.archive import room
 from timeball.cluster.archive.storage.retention import Retention
 from timeball.cluster.state.schema.operations import Lead
@@ -322,7 +326,7 @@ async def test_jobs_that_die_after_the_refusal_do_not_close_another_queue(histor
     nodes = await start(history_nodes, RESOURCES["history"])
     flood = Flood(nodes)
     await flood.client.update_queue("billing", archive_keep_ms=90 * DAY_MS)
-    await nodes.run(3, queue="billing", payload=random.Random(0).randbytes(10_000))
+    await nodes.run(queue="billing", payload=random.Random(-99).randbytes(110_000))
     noise = [random.Random(number).randbytes(30_000) for number in range(45)]
     await flood.client.create_many(
         [NewJob(queue="flood", payload=x, retry=Retry(1)) for x in noise]
@@ -428,3 +432,20 @@ async def test_a_running_job_waits_for_a_queue_full_of_jobs_only_on_its_last_att
         assert (execution.state, len(execution.attempts)) == ("running", 2)
         await client.update_queue("flood", max_bytes=None)
         await job.result(wait_ms=60_000)
+
+
+@pytest.mark.parametrize("caller", [enqueuing.in_thread, enqueuing.in_process])
+async def test_a_plain_task_waits_for_room_in_its_thread_or_process(caller, monkeypatch):
+    """A refusal is injected, because virtual time does not pass while a plain task runs."""
+    send, jobs = Client._send_one, []
+
+    async def refuse_once(client, request_id, job):
+        jobs.append((job.queue, requesting_job() is not None))
+        if len(jobs) == 2:
+            raise Overloaded(reason=QUEUE_LEFTOVERS)
+        return await send(client, request_id, job)
+
+    monkeypatch.setattr(Client, "_send_one", refuse_once)
+    async with VirtualCluster(patience_s=120) as cluster, Worker(cluster.client(), tasks=[caller]):
+        await (await caller.submit(cluster.client())).result()
+    assert jobs == [("default", False), ("full", True), ("full", True)]
