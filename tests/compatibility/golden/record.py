@@ -53,6 +53,7 @@ from timeball.cluster.state.schema.definitions import (
 from timeball.cluster.state.schema.erasures import ErasedItem
 from timeball.cluster.state.schema.feature_levels import (
     FIRST_LEVEL,
+    PROVEN_STOPS,
     SERVED_LEVEL,
     SUPPORTED_LEVEL,
     TENANTS,
@@ -1166,7 +1167,9 @@ class Recorder:
             return operations.PauseJob(job.id, "é")
         may_stop = self.machine.level >= operations.SetStopped.LEVEL
         if may_stop and job and self.rng.random() < 0.5:
-            return operations.SetStopped(job.id, self.rng.choice(["é", ""]))
+            reason = self.rng.choice(["é", ""])
+            has_queues = not reason and self.machine.level >= PROVEN_STOPS
+            return operations.SetStopped(job.id, reason, ("r",) if has_queues else ())
         declaration = Declaration(name, "q", "shop/m" if is_versioned else "m", fingerprint)
         if may_stop and not fingerprint:
             declaration = msgspec.structs.replace(declaration, moved_to="q.c", may_move_back=True)
@@ -1252,12 +1255,13 @@ class Recorder:
             return rng.choice([operations.SkipNext(job.id, seen), operations.Unskip(job.id)])
         if rng.random() < 0.3:
             job = rng.choice([one for one in recurring if one.timetable_advances] or [job])
-            later = operations.Adjustment(job.id, job.version, job.planned_ms, job.planned_ms + 50)
+            to_ms = job.planned_ms + (50 if job.id % 2 else -50)
+            moved = operations.Adjustment(job.id, job.version, job.planned_ms, to_ms)
             return rng.choice(
                 [
                     operations.SkipNext(job.id),
                     PauseJob(job.id, "", self.now_ms + 500),
-                    operations.AdjustTimetables([later]),
+                    operations.AdjustTimetables([moved]),
                 ]
             )
         match rng.randrange(9):
