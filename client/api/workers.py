@@ -79,11 +79,13 @@ class WorkerCalls(BaseClient):
         store_problem: messages.StoreProblem | None = None,
         stopping: bool = False,
         is_new: bool = False,
+        source: str = "",
         timeout_ms: Duration | None = None,
     ) -> messages.WorkerRegistered:
         """Add a worker's details to the list of workers. `Worker` does this every ten seconds.
 
         `is_new` says that it has just started, so the parked runs of its queues are tried again.
+        They are not if a worker with the same `source`, a hash of its code, has tried them.
         """
         body = messages.WorkerDescription(
             queues=list(queues),
@@ -96,7 +98,9 @@ class WorkerCalls(BaseClient):
         reply = messages.WorkerRegistered
         # Like a removal, this changes only the leader's memory, so it counts as no write.
         call = HttpCall("PUT", path, reply, encode_request(body), writes=False)
-        return await self._call(call._replace(prefer="worker=new" if is_new else ""), timeout_ms)
+        preferences = ["worker=new" if is_new else "", source and f"source={source}"]
+        prefer = ", ".join(filter(None, preferences))
+        return await self._call(call._replace(prefer=prefer), timeout_ms)
 
     @facts.reads(waits=True, for_workers=True)
     async def cancellations(

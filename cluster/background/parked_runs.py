@@ -1,4 +1,4 @@
-"""Tries the parked runs of a queue again when its workers change, as in a rollback or a deploy.
+"""Tries the parked runs of a queue again when its workers' code changes, as in a rollback.
 
 Only the leader knows the workers. It keeps nothing in the state: a new leader hears of all workers
 as new ones, and so tries every parked run once. The runs' own backoff covers whatever this misses.
@@ -21,6 +21,45 @@ BATCH: Final = 100
 MAX_BATCH_S: Final = 5.0
 """The runs of a batch may never be claimed, as when they wait for a limit."""
 _POLL_S: Final = 0.01
+_MAX_CODES: Final = 10_000
+
+
+class _Codes:
+    """The code that a queue's workers have run since it has got its parked runs.
+
+    A worker that replaces its processes after some jobs is absent for a moment each time. If that
+    woke the runs, their tries would cause the next replacement.
+    """
+
+    def __init__(self, workers: list[Presence]) -> None:
+        self._listed = set(workers)
+        self._known = set(map(_code_of, workers))
+        self._awaited = set(self._known)
+        """The code whose departure has yet to wake the runs."""
+
+    def have_changed(self, workers: list[Presence]) -> bool:
+        """Whether the runs should be tried with these workers."""
+        # A new process may claim just before it describes itself.
+        present = {
+            _code_of(one) for one in workers if one.source is not None or one in self._listed
+        }
+        self._listed = set(workers)
+        if not present:
+            return False
+        # A departure counts too: in a rolling deploy, an old worker may get a run again.
+        has_departed = not self._awaited <= present
+        self._awaited &= present
+        if present <= self._known:
+            return has_departed
+        self._known = present | self._known if len(self._known) < _MAX_CODES else present
+        self._awaited = set(present)
+        return True
+
+
+def _code_of(worker: Presence) -> object:
+    # Without a hash, each process counts as other code. A name may be reused: a worker that has
+    # signed off gets a new entry, and one that was killed has its starts counted.
+    return worker.source or (worker, worker.starts)
 
 
 class ParkedRuns:
@@ -34,7 +73,7 @@ class ParkedRuns:
         """Begin to watch each queue that has got its first parked run."""
         for queue in self._services.state.durable.parked:
             if queue not in self._watchers:
-                watching = self._watch(queue, self._workers(queue))
+                watching = self._watch(queue, _Codes(self._workers(queue)))
                 self._watchers[queue] = asyncio.get_running_loop().create_task(watching)
 
     def stop(self) -> None:
@@ -43,21 +82,19 @@ class ParkedRuns:
             watcher.cancel()
         self._watchers = {}
 
-    def _workers(self, queue: str) -> set[tuple[Presence, int]]:
-        # A name may be reused. A worker that has signed off gets a new entry, and one that was
-        # killed has its starts counted.
-        return {(one, one.starts) for one in self._services.dispatcher.workers().of_queue(queue)}
+    def _workers(self, queue: str) -> list[Presence]:
+        return self._services.dispatcher.workers().of_queue(queue)
 
-    async def _watch(self, queue: str, tried_with: set[tuple[Presence, int]]) -> None:
+    async def _watch(self, queue: str, codes: _Codes) -> None:
         clock = asyncio.get_running_loop().time
+        is_due = False
         while queue in self._services.state.durable.parked:
             began_s = clock()
-            # A departure counts too: in a rolling deploy, an old worker may get a run again.
-            workers = self._workers(queue)
-            if workers and workers != tried_with:
+            is_due |= codes.have_changed(self._workers(queue))
+            if is_due:
                 with suppress(ConsensusError):  # the next check begins again
                     await self._wake_all(queue)
-                    tried_with = workers
+                    is_due = False
             # Workers that come and go all day must not spend all their time on parked runs.
             await asyncio.sleep(max(CHECK_INTERVAL_S, clock() - began_s))
         del self._watchers[queue]

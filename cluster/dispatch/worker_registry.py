@@ -46,6 +46,8 @@ class Presence:
         """When it began to report a problem with its object store."""
         self.starts = 0
         """How many processes have announced their start under this name."""
+        self.source: str | None = None
+        """A hash of its code, or "" if it gives none. None until it has described itself."""
         self.profile = UNKNOWN
         self.host = ""
         self.version = ""

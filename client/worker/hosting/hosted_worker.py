@@ -13,8 +13,10 @@ from timeball.client.runtime.directory_layout import is_directory
 from timeball.client.tasks import Task
 from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.hosting.health.probe import Probe
+from timeball.client.worker.hosting.locations import source_digest
 from timeball.client.worker.hosting.readiness import MAX_CLAIM_DELAY_S, log_readiness
 from timeball.client.worker.hosting.stuck_jobs import log_stuck_jobs
+from timeball.client.worker.hosting.supervisor import INDEX_VARIABLE
 from timeball.client.worker.hosting.until_empty import log_when_empty, stop_when_empty
 from timeball.client.worker.session import Session
 from timeball.client.worker.worker import Worker
@@ -79,6 +81,8 @@ class HostedWorker(Worker):
     def _start(self) -> Session:
         self._declarer.max_claim_delay_s = MAX_CLAIM_DELAY_S
         session = super()._start()
+        if not self.is_embedded:  # a program may give its next embedded worker other tasks
+            session.registration.source = source_digest(ignored_variable=INDEX_VARIABLE)
         cluster = self.client.connection_settings
         self.client._log_no_outages()  # `log_readiness` and the claims say that no node responds
         readiness = asyncio.create_task(log_readiness(session, self.name, cluster))

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import hashlib
 import inspect
 import os
 import sys
@@ -98,6 +99,17 @@ def _directories(files: Iterable[object]) -> list[str]:
     own = [file for file in files if isinstance(file, str) and _is_user_file(file)]
     # The current directory always counts, because a worker looks for its modules there first.
     return sorted({os.getcwd(), *(os.path.dirname(os.path.abspath(file)) for file in own)})
+
+
+def source_digest(ignored_variable: str) -> str:
+    """Return what stays equal until the user's files, the packages or the environment change."""
+    files = [sorted(_scan(each).items()) for each in source_directories()]
+    # Installing a package changes the directory that has it.
+    packages = [
+        os.stat(x).st_ctime_ns for x in sys.path if x.endswith("-packages") and os.path.isdir(x)
+    ]
+    variables = sorted(each for each in os.environ.items() if each[0] != ignored_variable)
+    return hashlib.blake2b(ascii((files, packages, variables)).encode(), digest_size=8).hexdigest()
 
 
 class SourceWatcher:

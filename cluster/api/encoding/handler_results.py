@@ -159,7 +159,12 @@ def preferred_declarer(request: Request) -> str:
 
 def prefers(request: Request, name: str, value: str) -> bool:
     """Return whether a request has the preference `name=value`, which its endpoint describes."""
-    return _preferred(request.headers.get("prefer", ""), name) == value
+    return preference(request, name) == value
+
+
+def preference(request: Request, name: str) -> str:
+    """Return the value of a request's preference; "" if it has none."""
+    return _preferred(request.headers.get("prefer", ""), name)
 
 
 def prefers_minimal(request: Request) -> bool:

@@ -143,6 +143,26 @@ async def test_rollback_under_the_same_name_cures_a_run_within_seconds(shop, mon
     assert shop.effects == [("charge", 0), ("ship", 0)]
 
 
+async def test_same_code_wakes_nothing_and_a_rollback_does(shop, monkeypatch):
+    async def deploy(step):
+        monkeypatch.setattr(Registration, "source", step)
+        if shop.worker is not None:
+            await shop.worker.stop()
+            await shop.cluster.advance(seconds=3)
+        await Shop.deploy(shop, step)
+
+    monkeypatch.setattr(shop, "deploy", deploy)
+    (job,) = await shop.park()
+    await shop.cluster.advance(minutes=11)
+    tries = (await shop.view(job)).attempts[-1].number
+    for _ in range(10):
+        await deploy("bill")
+    assert (await shop.view(job)).attempts[-1].number == tries
+    await deploy("charge")
+    await shop.cluster.advance(seconds=3)
+    assert shop.count("ship") == 1
+
+
 async def test_backoff_cures_a_run_without_a_change_of_workers(shop, monkeypatch):
     monkeypatch.setattr(parked_runs.ParkedRuns, "check", lambda _: None)
     (job,) = await shop.park()
