@@ -21,7 +21,7 @@ from typing import Any, Literal, NamedTuple, cast, get_args, get_type_hints
 from timeball.client.api import call_deadline
 from timeball.client.definitions.times import Duration
 from timeball.client.errors import Conflict, NotFound
-from timeball.client.runtime.running import ON_CHANGE, calling_execution
+from timeball.client.runtime.running import EXECUTION, STARTERS, calling_execution
 from timeball.client.transport.scopes import ContextValue
 
 Send = Callable[[Sequence[Any], Mapping[str, Any]], Awaitable[Any]]
@@ -124,7 +124,7 @@ def _logged[Method: Callable[..., Any]](method: Method) -> Method:
 
     @functools.wraps(method)
     async def call(client: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if calling_execution() is None and not ON_CHANGE:
+        if calling_execution() is None and not STARTERS:
             return await method(client, *args, **kwargs)
 
         def send(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -235,13 +235,22 @@ async def through_log(
         return await remembered(read, lambda: send(args, kwargs))
     context = calling_execution()
     if context is None and of(method).logged:
-        # A thread that a handler has started has no execution, so its change cannot be logged. This
-        # tells the handler that a replay would repeat it.
-        ON_CHANGE.get(threading.current_thread(), lambda: None)()
+        # A replay starts a handler's thread again, so that thread's changes are in its log.
+        starter = STARTERS.get(threading.current_thread(), lambda: None)()
+        if starter is not None and LOGGED.get() is not starter:
+            send = functools.partial(_without_execution, send)
+            with ContextValue(EXECUTION, starter):
+                return await through_log(method, args, kwargs, send, is_transactional, blocking)
     if context is None or LOGGED.get() is context or not of(method).logged:
         return await send(args, kwargs)
     start = context.enqueues().start
     return await as_logged(lambda: start(method, args, kwargs, send, is_transactional, blocking))
+
+
+async def _without_execution(send: Send, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    """A thread may also serve other executions, so its jobs inherit nothing from its starter."""
+    with ContextValue(EXECUTION, None):
+        return await send(args, kwargs)
 
 
 async def change_found[T](

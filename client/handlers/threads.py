@@ -1,4 +1,4 @@
-"""Records the threads that a plain handler starts, and the work that any handler gives to a pool.
+"""Records the threads that a handler starts, and the work that it gives to a pool.
 
 Python keeps no such record, so `Thread.start` and `ThreadPoolExecutor.submit` are wrapped in a
 process that runs handlers. The context variables that the work sees stay those of the pool.
@@ -16,9 +16,8 @@ from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
 
 from timeball.client.handlers.context import CURRENT, ExecutionContext
 from timeball.client.handlers.durable_methods import INSIDE, SCOPE
-from timeball.client.handlers.enqueue_log import Enqueues
-from timeball.client.handlers.exits import TICKS
-from timeball.client.runtime.running import IN_POOL, ON_CHANGE, calling_execution
+from timeball.client.handlers.exits import ORIGINS, TICKS
+from timeball.client.runtime.running import IN_POOL, STARTERS, calling_execution
 from timeball.client.transport.scopes import current_loop
 
 HANDLER_THREADS: dict[ExecutionContext, Thread] = {}
@@ -152,8 +151,9 @@ def observe_threads() -> None:
         if context is not None and INSIDE.get() is None and not _is_own(thread):
             with _lock:
                 if not IN_POOL.is_submitting:  # a pool's work has its own record
-                    ON_CHANGE[thread] = functools.partial(_note_change, ref(context.enqueues()))
-                if context in HANDLER_THREADS:
+                    STARTERS[thread] = _starter_of(context)
+                # An async handler's daemon thread is a library's, and must not delay its waits.
+                if context in HANDLER_THREADS or not (IN_POOL.is_submitting or thread.daemon):
                     _STARTED[thread] = context.execution_id, context.token
         start(thread)
 
@@ -165,12 +165,25 @@ def _is_own(thread: Thread) -> bool:
     return thread.name.startswith(("timeball-", "soft-timeout"))
 
 
-def _note_change(log_of: ref[Enqueues]) -> None:
-    """A replay cannot skip the change, because a thread may also serve other executions."""
-    if (log := log_of()) is not None:
-        # The client calls this through `ON_CHANGE` when a thread without an execution enqueues or
-        # changes a job. A durable run then warns that each replay repeats the change.
-        log.has_unlogged_thread = True
+def _starter_of(context: ExecutionContext) -> Callable[[], ExecutionContext | None]:
+    """Return an entry of `STARTERS`. The thread may never end, so it keeps no context alive."""
+    lease = context.execution_id, context.token
+    branch = running_branch()
+    while isinstance(branch, PoolWork):
+        branch = branch.submitter
+    root = None
+    if isinstance(branch, asyncio.Task) and context not in HANDLER_THREADS:
+        root = ORIGINS[branch].root if branch in ORIGINS else ref(branch)
+
+    def running() -> ExecutionContext | None:
+        if root is None:
+            return next(
+                (x for x in list(HANDLER_THREADS) if (x.execution_id, x.token) == lease), None
+            )
+        task = root()
+        return None if task is None or task.done() else task.get_context().get(CURRENT)
+
+    return running
 
 
 def _is_of_interpreters(pool: ThreadPoolExecutor) -> bool:
@@ -215,9 +228,9 @@ def wait_for_outlasting_work(context: ExecutionContext, outcome: object) -> None
 
 def has_busy_threads(context: ExecutionContext) -> bool:
     """Whether a handler has unfinished work in a pool, or a live thread outside one."""
-    # A pool's threads are not in `ON_CHANGE`. They stay alive while idle, so only their work
+    # A pool's threads are not in `STARTERS`. They stay alive while idle, so only their work
     # counts.
-    own = (thread for thread in threads_of(context) if thread in ON_CHANGE)
+    own = (thread for thread in threads_of(context) if thread in STARTERS)
     has_work = any(each.work is not None for each in unfinished_futures(context))
     return has_work or any(thread.is_alive() for thread in own)
 

@@ -32,8 +32,8 @@ class _InPool(threading.local):
 
 IN_POOL = _InPool()
 """Has the `handlers.threads.PoolWork` that this thread is running, if any."""
-ON_CHANGE: WeakKeyDictionary[threading.Thread, Callable[[], None]] = WeakKeyDictionary()
-"""For a thread that a handler has started, tells the handler of a change that it cannot log."""
+STARTERS: WeakKeyDictionary[threading.Thread, Callable[[], Any]] = WeakKeyDictionary()
+"""For a thread that a handler has started, returns that execution; None once it has ended."""
 
 
 def calling_execution() -> Any:
@@ -44,7 +44,7 @@ def calling_execution() -> Any:
 
 def is_in_thread_of_task() -> bool:
     """Whether a task has started this thread, or has given it its current work."""
-    return calling_execution() is not None or threading.current_thread() in ON_CHANGE
+    return calling_execution() is not None or threading.current_thread() in STARTERS
 
 
 class Watch:

@@ -195,11 +195,6 @@ class _Check(Replay):
         checkpoints = run.checkpoints_for_replay()
         self._finished = [each.name for each in checkpoints if each.status != "pending"]
         again.delivery = replace(again.delivery, durable=replace(table, checkpoints=checkpoints))
-        if not self._is_exact:
-            return again
-        enqueues = context.enqueues()
-        if enqueues.has_unlogged_thread:
-            self._fail("", f"would repeat enqueues: {'; '.join(context.warnings or ())}")
         return again
 
     def note_call(self, call: DurableCall) -> None:

@@ -6,7 +6,7 @@
 import enum
 import functools
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -17,9 +17,10 @@ from uuid import UUID
 
 from timeball.client.values.hashes import Hashes, exact_hash_of, hash_of
 from timeball.client.values.record_defaults import fields_of_record
+from timeball.client.values.spellings import Spelling, bind, spellings
 
 _WITHOUT_DATA = frozenset({str, int, float, bool, bytes, type(None), FunctionType})
-_IMMUTABLE = _WITHOUT_DATA - {FunctionType} | {date, datetime, time, timedelta, Decimal, UUID}
+IMMUTABLE = _WITHOUT_DATA - {FunctionType} | {date, datetime, time, timedelta, Decimal, UUID}
 _COLLECTIONS = (list, tuple, set, frozenset)
 _MAX_PARTS = 10_000
 _MAX_DEPTH = 32
@@ -39,6 +40,7 @@ class Binding:
             kwargs = {**function.keywords, **kwargs}
             function = function.func
         self._function = function
+        self._call = args, dict(kwargs)
         self._name = str(getattr(function, "__qualname__", type(function).__qualname__))
         code = function.__code__ if inspect.isfunction(function) else None
         self._code = code and (code.co_code, code.co_names, code.co_consts)
@@ -64,34 +66,48 @@ class Binding:
         is_one_def = self._function == other._function and not self._name.endswith("<lambda>")
         return not (is_one_def or _are_alike(self._variables, other._variables))
 
-    def data(self, with_shared: Callable[[], bool]) -> dict[str, Any]:
-        """Return the containers and records that the function could change, by name.
+    def spellings(self, supplied: int) -> Iterator[tuple[Callable[..., Any], Spelling]]:
+        """Yield the ways to write this call, whose first `supplied` arguments are not given."""
+        function = functools.partial(self._function, *[None] * supplied)
+        if (bound := bind(function, *self._call)) is not None:
+            yield from ((self._function, each) for each in spellings(bound))
 
-        If `with_shared` says so, they include the small records of `self` and of its closure.
-        """
-        # A replay gets only the function's stored value, so the caller warns of changes to these.
+    def data(self, supplied: int) -> dict[str, Any]:
+        """Return the containers and records among the arguments, in one order in any spelling."""
         data = {
             name: each
             for name, each in self._arguments.items()
             if type(each) not in _WITHOUT_DATA
-            and (issubclass(type(each), list | set) or _is_record(each))
+            and (issubclass(type(each), list | tuple | set) or _is_record(each))
         }
-        # Another branch of the run may change these meanwhile, so `with_shared` asks if the
-        # function runs alone. A large record would cost each checkpoint too much time.
-        shared = {
+        if len(data) < 2 or not self._call[1]:
+            return data
+        bound = bind(functools.partial(self._function, *[None] * supplied), *self._call)
+        given = [*bound.args, *bound.kwargs.values()] if bound else self._arguments.values()
+        places = {id(each): place for place, each in enumerate(given)}
+        return dict(sorted(data.items(), key=lambda item: places[id(item[1])]))
+
+    def shared_records(self) -> dict[str, Any]:
+        """Return the small records of `self` and of the closure, by name."""
+        # A large record would cost each checkpoint too much time.
+        return {
             name: each
             for name, each in (self._owner | self._variables).items()
             if type(each) not in _WITHOUT_DATA and _is_small_record(each)
         }
-        return data | shared if shared and with_shared() else data
+
+
+def public_fields(value: object) -> dict[str, Any] | None:
+    """Return the public fields of a record; None for any other value."""
+    if (fields := fields_of_record(value)) is None:
+        return None
+    return {name: fields[name] for name in fields if name[:1] != "_"}
 
 
 def snapshot_of(value: object) -> object:
-    """Copy the content of a container, or the public fields of a record; None if it is large."""
+    """Copy the public fields of a record; None if it is large."""
     try:
-        if not isinstance(value, dict) and (fields := fields_of_record(value)) is not None:
-            value = _public(fields)
-        return _copy(value, [_MAX_PARTS], 0)
+        return _copy(public_fields(value), [_MAX_PARTS], 0)
     except Exception:  # noqa: BLE001 (it is large or cyclic, or the user's class raises)
         return None
 
@@ -111,12 +127,12 @@ def _copy(value: Any, budget: list[int], depth: int) -> object:
         raise OverflowError
     if fields is not None:
         return {
-            key: x if type(x) in _IMMUTABLE else _copy(x, budget, depth + 1)
+            key: x if type(x) in IMMUTABLE else _copy(x, budget, depth + 1)
             for key, x in fields.items()
         }
     if isinstance(value, set | frozenset):
         return set(value)
-    return [x if type(x) in _IMMUTABLE else _copy(x, budget, depth + 1) for x in value]
+    return [x if type(x) in IMMUTABLE else _copy(x, budget, depth + 1) for x in value]
 
 
 def _hashes_of(value: object) -> Hashes:

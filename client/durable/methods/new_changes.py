@@ -32,12 +32,12 @@ async def stop_if_unreached(
         return
     # Without a task the caller cannot await, so it checks only once.
     for _ in range(1 if task is None else _MAX_CHECKS):
-        if limit := next((each for each in expiring if each.is_overdue()), None):
+        if limit := next((each for each in expiring if each.has_only_sleeps_left()), None):
             # If the limit's timer covers this task, it cancels the task instead.
             if task is None or limit.applies_by_raising(task):
                 raise limit.expire_by_raising()
             await limit.until_expired()
-        elif is_cancelled and not cleanup.unmade:
+        elif is_cancelled and cleanup.has_only_sleeps_left():
             if task is None:
                 cleanup.raise_now(is_thread)
             # The other branches first replay what they can, so that their `finally` blocks run too.

@@ -46,16 +46,16 @@ class Threads:
             del self.blocked[thread]
 
     def are_working(self, waiting: Collection[Thread], scoped: Collection[object]) -> bool:
-        """Whether a thread of a plain handler, other than `waiting`, can make progress.
+        """Whether a thread of the handler, other than `waiting`, can make progress.
 
         A thread is a branch of the handler if it has made a call, is in `scoped`, or belongs to a
         pool that the handler has started. Any other may be a library's, so it counts only at first.
         """
         context = self._context
-        # An async handler has no thread of its own.
-        if (own := HANDLER_THREADS.get(context)) is None:
-            return False
         started = threads_of(context)
+        # An async handler has no thread of its own, and its loop knows what it gives to a pool.
+        if (own := HANDLER_THREADS.get(context)) is None:
+            return any(x.is_alive() and x not in waiting for x in started) and self._is_early()
         branches = {own, *list(self._callers), *scoped}
         # A pool that is older than the handler may be running further branches, or other jobs.
         pools = {_pool_of(thread) for thread in waiting} - {""}
@@ -64,12 +64,14 @@ class Threads:
         for thread in others.difference(waiting):
             if thread.is_alive() and not introspection.waits_for_threads(thread):
                 is_branch = thread in branches or (thread in started and _pool_of(thread) != "")
-                # The time starts once for the lease, so a library's thread delays
-                # only the first waits.
-                self._since_s = self._since_s or time.monotonic()
-                if is_branch or time.monotonic() < self._since_s + _UNKNOWN_S:
+                if self._is_early() or is_branch:
                     return True
         return False
+
+    def _is_early(self) -> bool:
+        """The time starts once for the lease, so a library's thread delays only the first waits."""
+        self._since_s = self._since_s or time.monotonic()
+        return time.monotonic() < self._since_s + _UNKNOWN_S
 
 
 def _pool_of(thread: Thread) -> str:

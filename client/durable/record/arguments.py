@@ -1,9 +1,10 @@
 """Compares the arguments of a replay's calls with those that they were stored for.
 
 A step's function may be renamed, so its arguments are compared under the name that it had (see
-`origins`). A call's hash leaves out times, floats and objects, which correct code may compute again
-(see `hashes`). A date counts where it is the item of a loop: where nothing else tells the calls of
-one name apart. Today's date is the same in all of them, so it never counts.
+`origins`), and in each spelling (see `spellings`). A call's hash leaves out times, floats and
+objects, which correct code may compute again (see `hashes`). A date counts where it is the item of
+a loop: where nothing else tells the calls of one name apart. Today's date is the same in all of
+them, so it never counts.
 
     $tried-…     this call has used its idempotency key and has raised; it has the call's hash
     $exact-…     by name, the hash of a call's dates; by "$" and the name, its canonical hashes
@@ -65,9 +66,12 @@ class Arguments:
         if earlier is None and self._has_tried:
             # Another item would get the same idempotency key, and its provider would drop it.
             earlier = table.get(tried_marker(call.name))
+        spelled = inputs
         if earlier is not None and not self._is_same(call, inputs, earlier):
-            self._report(call, "other arguments")
-        self._note_dates(call, inputs, earlier is not None)
+            same = (x for x in call.spellings() if self._has_same_inputs(call, x, earlier))
+            if (spelled := next(same, inputs)) is inputs:
+                self._report(call, "other arguments")
+        self._note_dates(call, spelled, earlier is not None)
         if call.name not in table:
             self._note_canonical(call, inputs)
             # Each fact costs a write, so those of a long loop share one.
@@ -84,6 +88,11 @@ class Arguments:
         # Another kind is reported by `CallRunner`. An agent's calls have the hash 0.
         if earlier.call_hash in (call.call_hash, 0, UNCHECKED_HASH) or earlier.kind != call.kind:
             return True
+        return self._has_same_inputs(call, inputs, earlier)
+
+    def _has_same_inputs(
+        self, call: DurableCall, inputs: Sequence[Any], earlier: Checkpoint
+    ) -> bool:
         forms: Iterable[Sequence[Any]] = [inputs]
         if call.kind == "call":
             # A deploy may have renamed the child's task, which the stored hash names as it was.
@@ -158,6 +167,18 @@ class Arguments:
             # The first write of a name wins, so each fact needs a name that no other lease has.
             name = f"{EXACT}{self._context.token}-{digest_of(next(iter(hashes)))}"
             self._table.add_value_fact(name, hashes)
+
+
+def without_token(inputs: Sequence[Any], token: int) -> list[Any]:
+    """Leave out `run.token`, which each lease passes to a step that fences its writes."""
+
+    def cleared(each: Any) -> Any:
+        if type(each) is tuple and len(each) == 2 and each[1] is token:  # a keyword argument
+            return each[0], cleared(token)
+        # By identity, because an id may equal the token. No hash includes a float.
+        return 0.0 if each is token else each
+
+    return list(map(cleared, inputs))
 
 
 def arguments_key(name: str) -> str:

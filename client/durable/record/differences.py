@@ -22,8 +22,9 @@ from timeball.client.messages.internal_records import ACCEPTED
 
 _REMEDY = (
     "If a deploy has changed the calls here, roll it back, or guard the change with run.patched. "
-    "Otherwise, move the live or random value that they depend on into a checkpoint. If the "
-    "difference does no harm, make the call inside `with run.unchecked():`"
+    "Otherwise, move the live or random value that they depend on into a checkpoint, and sort a "
+    "set that the task builds. If the difference does no harm, make the call inside `with "
+    "run.unchecked():`"
 )
 _SCRIPT_REMEDY = (
     "If a deploy has changed the script, roll it back, or guard the change with `timeball durable "

@@ -1,10 +1,9 @@
 """Checks the name of a durable call, and numbers its repeats by their position."""
 
 import re
-from collections.abc import Callable
 from dataclasses import dataclass
 
-from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
+from timeball.client.durable.errors import CheckpointError
 from timeball.client.durable.observed.branches import is_ordered
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.handlers.exits import TICKS
@@ -46,9 +45,7 @@ class UsedNames:
     def __init__(self) -> None:
         self._uses: dict[str, _Use] = {}
 
-    def number(
-        self, call: DurableCall, branch: object, has_stored_end: Callable[[str], bool]
-    ) -> str:
+    def number(self, call: DurableCall, branch: object) -> str:
         """Return "poll", "poll#2" and so on. `branch` is the caller's asyncio task or thread."""
         name = call.scoped_name
         if (use := self._uses.get(name)) is None:
@@ -60,10 +57,6 @@ class UsedNames:
                 "or its own `with run.scope(…):`"
             )
         elif use.unfinished is not None and call.may_repeat(use.unfinished):
-            # If the first call's end is not stored, a replay may succeed there and never make this
-            # one, so the numbers of all later calls would shift.
-            if not has_stored_end(use.unfinished.name):
-                raise _repeated(use.unfinished)
             # A retry keeps the key of the first try, so that a provider applies its effect once.
             call.repeats = use.unfinished.repeats or use.unfinished.name
             use.unfinished = None
@@ -77,11 +70,3 @@ class UsedNames:
         """Record that a call has raised, or was cancelled, before it had an outcome."""
         if (use := self._uses.get(call.scoped_name)) is not None:
             use.unfinished = call
-
-
-def _repeated(call: DurableCall) -> Exception:
-    return CheckpointMismatch(
-        f"checkpoint {call.name!r} has raised, and is called again with the same arguments. "
-        "Put a durable sleep between the calls, catch the error inside the function, or let it "
-        "fail the attempt, which is then retried"
-    )

@@ -21,6 +21,7 @@ from timeball.client.durable.observed.introspection import is_in_finally
 from timeball.client.durable.record.calls import DeadlineCall, DurableCall, Fields, ValueCall
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.durable.replay.interruptions import is_interrupted
+from timeball.client.durable.replay.sleeps import is_sleep
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
 from timeball.client.handlers.durable_methods import Suspended
 from timeball.client.messages import CLEANUP_CHECKPOINT, Delivery, digest_of
@@ -82,6 +83,10 @@ class CleanupPoint:
     def is_overdue(self) -> bool:
         """Whether the replay has had its time to get to where it was cancelled."""
         return self._clock() - self._called_s >= (_CATCH_UP_S if self.unmade else _SETTLE_S)
+
+    def has_only_sleeps_left(self) -> bool:
+        """Whether the replay has made all the calls that it may not leave out."""
+        return all(is_sleep(self._table.stored.get(name)) for name in self.unmade.copy())
 
     def begin(self) -> None:
         """Record that the cancellation is raised."""

@@ -47,6 +47,7 @@ from timeball.client.durable.replay.interruptions import (
     is_interrupted,
 )
 from timeball.client.durable.replay.sequencer import MAX_REPLAY_WAIT_S
+from timeball.client.durable.replay.sleeps import is_sleep
 from timeball.client.durable.replay.waits import Waits
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import Suspended
@@ -108,7 +109,7 @@ class TimeLimits:
         call.scoped_name = self.waits.scopes.qualify(call.given_name)
         try:
             surplus = self.name_if_surplus()
-            name = surplus or self._names.number(call, current_branch(blocking), lambda _: True)
+            name = surplus or self._names.number(call, current_branch(blocking))
         except CheckpointError as error:
             self.decision.fail(error)
         key = time_limit_key(name)
@@ -351,6 +352,13 @@ class TimeLimit:
     def is_overdue(self) -> bool:
         """Whether the replay has come to where the limit expired in an earlier run."""
         return self.must_expire() and not self._unmade()
+
+    def has_only_sleeps_left(self) -> bool:
+        """Like `is_overdue`, for a replay that has left out sleeps."""
+        if self.is_overdue():
+            return True
+        left = (name for name in self._to_replay or () if name not in self.owner.made)
+        return self.must_expire() and all(is_sleep(self._stored.get(name)) for name in left)
 
     def _unmade(self) -> bool:
         """Whether a call that an earlier run made before the expiry is still to be made."""

@@ -1,7 +1,8 @@
 """Generates durable tasks, interrupts them at random points, and compares their effects.
 
-A program has branches, races, loops, children, enqueues, retries and clean-ups. Each runs in one of
-three ways, and between two of its leases the world changes once:
+A program has branches, races, loops, children, enqueues, retries and clean-ups. It also has polls
+and guarded sleeps, which read the clock, and loops over sets, whose order differs in each lease.
+Each runs in one of three ways, and between two of its leases the world changes once:
 
     stored    it reads its conditions and lists in checkpoints, and the data changes
     live      it reads them outside, and the data changes
@@ -18,11 +19,13 @@ the two, and live data then leads the replay elsewhere, the job of that enqueue 
 
 import asyncio
 from collections import Counter
+from contextlib import suppress
 from datetime import timedelta
 from itertools import count
 from random import Random
 from typing import NamedTuple
 
+from support.tasks.salted import Salted, set_salt
 from timeball.client import NonRetryable, Retry, Worker, current_execution, task
 from timeball.client.testing import VirtualCluster
 
@@ -30,7 +33,8 @@ WAYS = "stored", "live", "deploy"
 WORLDS = []
 _ROWS = "ann", "bob", "eve", "joe"
 _LEAVES = "step", "step", "step", "enqueue", "child", "flaky", "sleep", "pause", "race", "first"
-_BLOCKS = "sequence", "gather", "locked", "if", "loop", "undo", "finally"
+_LEAVES += "poll", "reminders", "retries"
+_BLOCKS = "sequence", "gather", "locked", "if", "loop", "undo", "finally", "set"
 _MINUTE = timedelta(minutes=1)
 _MAX_CRASHES = 3
 
@@ -56,7 +60,9 @@ def program_of(seed):
         if not depth or rng.random() < 0.3:
             return Node(rng.choice(_LEAVES), name)
         kind = rng.choice(_BLOCKS)
-        width = {"loop": 1, "if": 2, "undo": 1, "finally": 1}.get(kind) or rng.randint(2, 3)
+        width = {"loop": 1, "if": 2, "undo": 1, "finally": 1, "set": 1}.get(kind) or rng.randint(
+            2, 3
+        )
         return Node(kind, name, tuple(node(depth - 1) for _ in range(width)), rng.randrange(2))
 
     return Node("sequence", "main", (node(2), node(1), Node("sleep", "wait"), node(2)))
@@ -81,6 +87,10 @@ class World:
         self.changes_at = self.rng.randint(2, 4)
         self.crashes = 0
         self.failed = set()
+        self.tries = Counter()
+        self.due_s = {}
+        """By effect, the time before which it must not happen."""
+        self.early = []
         self.loose = set()
         """The effects of the enqueues whose steps are not stored."""
         steps = [x.name for x in self.program.walk() if x.kind == "step"] or [""]
@@ -105,6 +115,11 @@ class World:
             current_execution().lose("its worker has died")
             self.root.cancel()
 
+    def left_s(self, effect, after_s):
+        """Return the time until something that is due so long after the task has first asked."""
+        now_s = asyncio.get_running_loop().time()
+        return self.due_s.setdefault(effect, now_s + after_s) - now_s
+
     def data(self, name, kind):
         if name in self.fixed:
             return self.fixed[name]
@@ -116,6 +131,8 @@ class World:
 async def do(number: int, effect: str, _version: int = 0) -> None:
     """The worker may die while a step runs, but not between its effect and its write."""
     world = WORLDS[number]
+    if effect in world.due_s and world.left_s(effect, 0) > 0.1:
+        world.early.append(effect)
     await asyncio.sleep(world.rng.choice([0.1, 0.5, 3]))
     world.may_crash()
     await asyncio.sleep(0.01)
@@ -127,6 +144,17 @@ async def do_at_second_try(number: int, effect: str) -> None:
         WORLDS[number].failed.add(effect)
         raise ConnectionError(effect)
     await do(number, effect)
+
+
+async def do_at_third_try(number: int, effect: str) -> None:
+    WORLDS[number].tries[effect] += 1
+    if WORLDS[number].tries[effect] < 3:
+        raise ConnectionError(effect)
+    await do(number, effect)
+
+
+async def rows_as_set() -> set[Salted]:
+    return set(map(Salted, _ROWS[:3]))
 
 
 async def decline() -> None:
@@ -201,6 +229,30 @@ class Interpreter:
         except ConnectionError:
             await self.run.sleep(f"{name} backoff", _MINUTE)
             await self.run.checkpoint(name, do_at_second_try, self.world.number, effect)
+
+    async def _retries(self, _node, name, effect, *_):
+        while True:
+            with suppress(ConnectionError):
+                return await self.run.checkpoint(name, do_at_third_try, self.world.number, effect)
+
+    async def _poll(self, _node, name, effect, *_):
+        while self.world.left_s(effect, 150) > 0:
+            await self.run.sleep(f"{name} poll", _MINUTE)
+        await self._do(name, effect)
+
+    async def _reminders(self, _node, name, effect, *_):
+        """All its sleeps have one name, so one that is left out must keep its number."""
+        for number in range(2):
+            if (left_s := self.world.left_s(f"{effect} {number}", 100)) > 0:
+                await self.run.sleep(f"{name} wait", timedelta(seconds=left_s))
+            await self._do(name, f"{effect} {number}")
+
+    async def _set(self, node, name, _effect, place, items):
+        set_salt(self.world.leases)
+        rows = [row.name for row in await self.run.checkpoint(name, rows_as_set)]
+        for position, row in enumerate(rows):
+            label = row if node.variant else position
+            await self.perform(node.parts[0], f"{place} {label}", f"{items} {row}")
 
     async def _sleep(self, _node, name, *_):
         await self.run.sleep(name, _MINUTE)
@@ -315,6 +367,8 @@ def _outcome(world, model, view):
         return "it hangs"
     if view.state == "dead":
         return f"it is dead: {view.attempts[-1].message}"
+    if world.early:
+        return f"it has done {world.early} early"
     surplus = _effects(world) - _effects(model)
     if world.way == "live" and world.has_changed and world.crashes:
         surplus -= Counter(world.loose - set(_effects(model)))

@@ -55,6 +55,8 @@ _OTHER_SESSION = (
 class TransactionCall(ValueCall):
     """`transaction`. The database is no input of the call, so a deploy may change the library."""
 
+    _SUPPLIED = 1
+
     def __init__(
         self, name: str, database: object, function: Any, args: Any, kwargs: Any, context: Any
     ) -> None:
@@ -69,6 +71,7 @@ class TransactionCall(ValueCall):
         """Whether the database has recorded that the call has not committed."""
 
     async def create(self, blocking: bool) -> Fields:
+        self._is_alone = runs_alone(blocking)
         try:
             with SessionWatch(self.given_name, partial(runs_alone, blocking), _OTHER_SESSION):
                 return await (self._run(self._apply, True) if blocking else self._apply_in_task())
@@ -141,10 +144,8 @@ class TransactionCall(ValueCall):
         fields = await row.take(transaction, "open")
         if fields is None:  # no attempt has committed it
             self._raise_if_stopped()
-            warn_of_changes = self._watch_data(with_shared=lambda: False)
-            value = await self._call_function(transaction.connection)
-            warn_of_changes(value)
-            fields = self._encode(value)
+            self._watch_arguments()
+            fields = self._encode(await self._call_function(transaction.connection))
             # A result that cannot be stored must fail before the commit, while it still rolls back.
             await check_room(self._context, self.name, fields["value"], self._has_store)
             await row.finish(transaction, fields)

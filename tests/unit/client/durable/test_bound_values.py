@@ -85,10 +85,6 @@ async def priced(order: Order) -> Order:
     return order
 
 
-async def add_item(items) -> None:
-    items.append("tea")
-
-
 async def warnings_of(body):
     async with started(body) as execution:
         await execution.result()
@@ -96,8 +92,6 @@ async def warnings_of(body):
 
 
 CHANGES = {
-    "argument 1": lambda run, order: run.checkpoint("step", Order.price, order),
-    "argument 'items'": lambda run, _: run.checkpoint("step", partial(add_item, items=[])),
     "`self`": lambda run, order: run.checkpoint("step", order.price),
     "variable 'order'": lambda run, order: run.checkpoint("step", lambda: Order.price(order)),
 }
@@ -107,23 +101,6 @@ CHANGES = {
 async def test_a_change_that_a_replay_would_lack_is_warned_of(changed):
     (warning,) = await warnings_of(lambda run: CHANGES[changed](run, Order()))
     assert warning.startswith(f"{changed} of checkpoint 'step' has changed")
-
-
-@pytest.mark.parametrize("given", [{}, {"currency": "USD"}])
-async def test_setdefault_is_warned_of_only_if_a_replay_lacks_its_key(given):
-    seen = []
-
-    async def charge(payload) -> None:
-        payload.setdefault("currency", "EUR")
-        payload["total"] = payload.pop("total")  # only the order changes
-
-    async def body(run):
-        await run.checkpoint("charge", charge, payload := {"total": 4.5, **given})
-        seen.append(payload.get("currency"))
-        await run.sleep("replay", HOUR)
-
-    warnings = await warnings_of(body)
-    assert (seen, len(warnings)) == ((["USD", "USD"], 0) if given else (["EUR", None], 1))
 
 
 async def test_a_change_that_is_returned_private_unchecked_or_made_by_a_branch_is_no_mistake():
@@ -155,4 +132,4 @@ async def test_a_variable_that_only_the_function_may_evaluate_does_not_fail_the_
 @pytest.mark.parametrize(("rows", "watched"), [(10, ["variable 'order'"]), (1_000, [])])
 def test_a_large_record_in_the_closure_is_not_hashed_at_each_call(rows, watched):
     order = Order(total=list(range(rows)))
-    assert list(Binding(lambda: order, (), {}).data(lambda: True)) == watched
+    assert list(Binding(lambda: order, (), {}).shared_records()) == watched

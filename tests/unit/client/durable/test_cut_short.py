@@ -130,6 +130,7 @@ async def test_the_warning_does_not_say_that_a_parked_run_has_made_its_change():
                 if execution.elapsed > HOUR:
                     await notify.aenqueue("added")
                 await run.receive("never")
+        await run.checkpoint("give up", int)
         await run.sleep("pause", HOUR)
 
     async with started(body, notify, check_replays=False) as execution:

@@ -139,17 +139,19 @@ async def test_a_limit_that_does_not_cancel_its_call_expires_in_every_replay(how
         assert list(await execution.result()) == [True, 1]
 
 
-async def test_a_replay_that_would_beat_an_expired_limit_fails():
+@pytest.mark.parametrize("is_step", [True, False])
+async def test_a_replay_that_would_beat_an_expired_limit_fails(is_step):
     async def body(run):
         async def steps():
             await run.checkpoint("slow", asyncio.sleep, 50)
             await asyncio.sleep(20)
 
         if not await expires(wrapped_timeout, 60, steps):
-            await run.checkpoint("ship", lambda: pytest.fail("shipped"))
+            await (run.checkpoint("ship", int) if is_step else run.client.create(queue="ship"))
+            pytest.fail("shipped")
         await run.sleep("pause", HOUR)
 
-    with pytest.raises(TaskFailed, match="step 'ship' without repeating the stored sleep 'pause'"):
+    with pytest.raises(TaskFailed, match="around the durable call 'slow' expired"):
         await result_of(body)
 
 

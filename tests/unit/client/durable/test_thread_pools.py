@@ -154,7 +154,7 @@ async def test_a_caught_error_is_stored_before_later_work_of_a_pool(caught_by):
 
 @pytest.mark.parametrize("has_context", [False, True])
 @pytest.mark.parametrize("is_async", [False, True])
-async def test_a_change_in_a_thread_is_made_once_or_causes_a_warning(has_context, is_async):
+async def test_a_change_in_a_thread_is_made_once(has_context, is_async):
     def start_thread() -> Thread:
         enqueue = partial(current_execution().sync_client.create, task="note", payload=NOTE)
         thread = Thread(target=partial(copy_context().run, enqueue) if has_context else enqueue)
@@ -173,5 +173,4 @@ async def test_a_change_in_a_thread_is_made_once_or_causes_a_warning(has_context
         await execution.result()
         jobs = [job async for job in execution.client.jobs(task="note")]
         warnings = (await execution.view()).warnings
-    assert len(jobs) == (1 if has_context else 2)
-    assert ["a thread" in each for each in warnings] == [True] * (not has_context)
+    assert (len(jobs), warnings) == (1, ())

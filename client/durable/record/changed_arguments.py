@@ -1,0 +1,200 @@
+"""Stores what a step's function changes in its arguments, so that a replay has the same data.
+
+Data are lists, dicts, sets and the public fields of records. Any other object counts as a client.
+The changes are stored among the types of the step's value, where the previous release ignores them.
+Each has the `path` of a container, from the number of its argument on, and:
+
+    list            "size" before, and the "items" that replace those from "start" to "stop"
+    set             the items that are "added" and "gone"
+    dict, record    the pairs that are "put", and the keys that are "gone"
+
+An item is {"value": …}, or {"at": PATH} if the function has only moved it, as a sort does.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
+from itertools import takewhile
+from operator import is_
+from typing import Any, NamedTuple
+
+from timeball.client.durable.record.returned_classes import decode_returned, encode_returned
+from timeball.client.messages import TYPES_KEY, split_result
+from timeball.client.messages.internal_records import HANDLES_KEY
+from timeball.client.values.bindings import IMMUTABLE, public_fields
+from timeball.client.values.value_types import ANY
+
+_KEY = "changes"
+_MAX_PARTS = 10_000
+"""How many nested objects are watched, so that a large argument does not slow down each step."""
+
+Path = tuple[Any, ...]
+Change = dict[str, Any]
+
+
+class Changed(NamedTuple):
+    """A container that has changed. Without a `change`, `problem` says why it cannot be stored."""
+
+    argument: int
+    is_builtin: bool
+    change: Change | None
+    problem: str = ""
+
+
+class Snapshot:
+    """The content of each container in some arguments. It copies no item."""
+
+    def __init__(self, arguments: Sequence[Any]) -> None:
+        self._paths: dict[int, Path] = {id(each): (n,) for n, each in enumerate(arguments)}
+        """By id. `_before` keeps the objects alive."""
+        self._before = [((n,), each, _content(each)) for n, each in enumerate(arguments)]
+        room = _MAX_PARTS
+        for path, _, content in self._before:  # which grows meanwhile
+            if content is None or type(content) is set:
+                continue
+            for key, part in content.items() if type(content) is dict else enumerate(content):
+                if type(part) not in IMMUTABLE and room and (own := id(part)) not in self._paths:
+                    room -= 1
+                    self._paths[own] = *path, key
+                    self._before.append((self._paths[own], part, _content(part)))
+
+    def changes(self) -> Iterator[Changed]:
+        for path, owner, before in self._before:
+            is_builtin = type(owner).__module__ in ("builtins", "collections")
+            try:
+                if change := self._difference(before, _content(owner)):
+                    yield Changed(path[0], is_builtin, {"path": _encode(list(path)), **change})
+            except ValueError as error:
+                yield Changed(path[0], is_builtin, None, str(error))
+
+    def _difference(self, before: Any, after: Any) -> Change | None:
+        if before is None or after is None:
+            return None
+        if type(before) is set:
+            if before == after:
+                return None
+            return {"added": _encode([*after - before]), "gone": _encode([*before - after])}
+        if type(before) is dict:
+            gone = [key for key in before if key not in after]
+            put = [
+                [_encode(key), self._item(each)]
+                for key, each in after.items()
+                if key not in before or (before[key] is not each and _differs(before[key], each))
+            ]
+            return {"put": put, "gone": _encode(gone)} if put or gone else None
+        start = _shared(before, after)
+        if start == len(before) == len(after):
+            return None
+        end = _shared(before[start:][::-1], after[start:][::-1])
+        items = list(map(self._item, after[start : len(after) - end]))
+        return {"size": len(before), "start": start, "stop": len(before) - end, "items": items}
+
+    def _item(self, item: Any) -> dict[str, Any]:
+        if (path := self._paths.get(id(item))) is not None:
+            return {"at": _encode(list(path))}
+        return {"value": _encode(item)}
+
+
+def with_changes(stored: Any, changes: list[Change]) -> Any:
+    """Add the changes to the stored form of a step's value."""
+    if not _has_types(stored):
+        stored = {TYPES_KEY: {}, "value": stored}
+    return {**stored, TYPES_KEY: {**stored.get(TYPES_KEY, {}), _KEY: changes}}
+
+
+def split_changes(stored: Any) -> tuple[Any, list[Change]]:
+    """Reverse `with_changes`."""
+    if not (_has_types(stored) and _KEY in stored.get(TYPES_KEY, ())):
+        return stored, []
+    types = dict(stored[TYPES_KEY])
+    return {**stored, TYPES_KEY: types}, types.pop(_KEY)
+
+
+def make_changes(arguments: Sequence[Any], changes: Sequence[Change]) -> None:
+    """Repeat the changes of a function that is skipped. Raises ValueError if they do not fit."""
+
+    def find(path: Any) -> Any:
+        found: Any = arguments
+        for key in _decode(path):
+            found = found[key] if isinstance(found, dict | list | tuple) else getattr(found, key)
+        return found
+
+    def item(stored: dict[str, Any]) -> Any:
+        return find(stored["at"]) if "at" in stored else _decode(stored["value"])
+
+    try:
+        # Each path is of the arguments as they were, so all are followed before the first change.
+        found = [
+            (
+                find(change["path"]),
+                list(map(item, change.get("items", ()))),
+                [(_decode(key), item(each)) for key, each in change.get("put", ())],
+            )
+            for change in changes
+        ]
+        for change, (owner, items, pairs) in zip(changes, found, strict=True):
+            if "items" in change:
+                _splice(owner, change, items)
+            elif "added" in change:
+                owner.difference_update(_decode(change["gone"]))
+                owner.update(_decode(change["added"]))
+            else:
+                _put(owner, pairs, _decode(change["gone"]))
+    except (LookupError, AttributeError, TypeError) as error:
+        raise ValueError(repr(error)) from None
+
+
+def _splice(owner: list[Any], change: Change, items: list[Any]) -> None:
+    # Concurrent steps that share a list each store the others' changes too, which are made once.
+    start = change["start"]
+    if start == change["size"]:
+        owner[start : start + len(items)] = items
+    elif len(owner) == change["size"]:
+        owner[start : change["stop"]] = items
+
+
+def _put(owner: Any, pairs: list[tuple[Any, Any]], gone: list[Any]) -> None:
+    for key in gone:
+        owner.pop(key, None)
+    for key, each in pairs:
+        if isinstance(owner, dict):
+            owner[key] = each
+        else:
+            setattr(owner, key, each)
+
+
+def _has_types(stored: Any) -> bool:
+    is_handle = isinstance(stored, dict) and HANDLES_KEY in stored
+    return is_handle or split_result(stored)[1] is not None
+
+
+def _content(owner: Any) -> Any:
+    """Return a shallow copy as a list, a set or a dict; None for a client."""
+    try:
+        # By `type`, because `isinstance` would evaluate a lazy object.
+        return _copier_of(type(owner))(owner)  # type: ignore[arg-type]
+    except Exception:  # noqa: BLE001 (the user's class raises)
+        return None
+
+
+@lru_cache(maxsize=1_024)
+def _copier_of(kind: type) -> Callable[[Any], Any]:
+    if issubclass(kind, list | tuple):
+        return list
+    return next((each for each in (set, dict) if issubclass(kind, each)), public_fields)
+
+
+def _differs(before: Any, after: Any) -> bool:
+    return not (type(before) in IMMUTABLE and type(before) is type(after) and before == after)
+
+
+def _shared(before: list[Any], after: list[Any]) -> int:
+    """Return how many items at the start of both lists are the same objects."""
+    return sum(takewhile(bool, map(is_, before, after, strict=False)))
+
+
+def _encode(value: Any) -> Any:
+    return encode_returned(ANY, value)
+
+
+def _decode(stored: Any) -> Any:
+    return decode_returned(ANY, stored)

@@ -1,0 +1,147 @@
+"""A replay has what a step has changed in its arguments."""
+
+import asyncio
+import copy
+from collections import Counter
+from dataclasses import dataclass, field
+from decimal import Decimal
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from support.tasks.replays import HOUR, result_of, started
+from timeball.client.durable.record.changed_arguments import Snapshot, make_changes
+
+
+@dataclass
+class Line:
+    price: int
+    tags: set[str] = field(default_factory=set)
+
+
+class Client:
+    calls = 0
+
+
+def discount(cart):
+    cart["total"] = Decimal(80)
+    del cart["coupon"]
+    cart["lines"].sort(key=lambda line: line.price)
+    cart["lines"][0].tags.add("cheapest")
+    cart["lines"].append(Line(-20))
+
+
+async def test_a_replay_charges_the_discounted_total():
+    async def body(run):
+        cheap = Line(30)
+        cart = {"total": 100, "coupon": "X", "lines": [Line(70), cheap]}
+        await run.checkpoint("discount", discount, cart)
+        await run.sleep("replay", HOUR)
+        assert cart["lines"] == [Line(30, {"cheapest"}), Line(70), Line(-20)]
+        assert cart["lines"][0] is cheap
+        return list(cart), await run.checkpoint("charge", int, cart["total"])
+
+    assert await result_of(body) == (["total", "lines"], 80)
+
+
+async def test_a_step_may_change_a_client_or_a_counter():
+    client = Client()
+
+    def fetch(client, counts, page):
+        client.calls += 1
+        counts["pages"] += 1
+
+    async def body(run):
+        counts = Counter()
+        for page in range(3):
+            await run.checkpoint("fetch", fetch, client, counts, page)
+            await run.sleep("replay", HOUR)
+        return counts["pages"]
+
+    async with started(body) as execution:
+        assert (await execution.result(), client.calls) == (3, 3)
+        assert not (await execution.view()).warnings
+
+
+async def test_concurrent_steps_may_append_to_one_list():
+    async def fetch(found, page):
+        await asyncio.sleep(page)
+        found.append(page)
+
+    async def body(run):
+        found = []
+        await asyncio.gather(*(run.checkpoint(f"page {n}", fetch, found, n) for n in (3, 1, 2)))
+        await run.sleep("replay", HOUR)
+        return found
+
+    assert await result_of(body) == [1, 2, 3]
+
+
+async def test_the_changes_find_their_argument_in_another_spelling():
+    runs = []
+
+    def move(source, target):
+        target.append(source.pop())
+
+    async def body(run):
+        runs.append(1)
+        source, target = [1, 2], []
+        if len(runs) == 1:
+            await run.checkpoint("move", move, target=target, source=source)
+        else:
+            await run.checkpoint("move", move, source, target)
+        await run.sleep("replay", HOUR)
+        return [source, target]
+
+    assert await result_of(body) == [[1], [2]]
+
+
+@pytest.mark.parametrize("is_unchecked", [False, True])
+async def test_a_change_that_cannot_be_stored_fails_the_first_run_at_its_step(is_unchecked):
+    def connect(state):
+        state["client"] = Client()
+
+    async def body(run):
+        if is_unchecked:
+            with run.unchecked():
+                return await run.checkpoint("connect", connect, {})
+        return await run.checkpoint("connect", connect, {})
+
+    async with started(body) as execution:
+        await asyncio.sleep(10)
+        view = await execution.view()
+    assert view.state == ("succeeded" if is_unchecked else "dead")
+    assert is_unchecked or "'connect' has changed argument 1" in view.attempts[0].message
+
+
+DATA = st.recursive(
+    st.integers(0, 3) | st.sets(st.integers(0, 3)),
+    lambda x: st.lists(x, max_size=4) | st.dictionaries(st.sampled_from(["a", "b", 1]), x),
+    max_leaves=10,
+)
+
+
+def containers_in(value):
+    if not isinstance(value, int):
+        yield value
+        for each in value.values() if isinstance(value, dict) else value:
+            yield from containers_in(each)
+
+
+@given(st.lists(DATA, max_size=3), st.data())
+def test_the_stored_changes_turn_the_old_arguments_into_the_new_ones(argument, data):
+    replayed = copy.deepcopy(argument)
+    snapshot = Snapshot([argument])
+    for _ in range(3):
+        owner = data.draw(st.sampled_from(list(containers_in(argument))))
+        if isinstance(owner, set):
+            owner ^= data.draw(st.sets(st.integers(0, 3)))
+        elif isinstance(owner, dict):
+            owner.pop(data.draw(st.sampled_from(["a", 1])), None)
+            owner["b"] = data.draw(st.integers(0, 3) | st.lists(st.integers(0, 3)))
+        else:
+            kept = data.draw(st.permutations(owner))[data.draw(st.integers(0, 1)) :]
+            owner[:] = kept + data.draw(st.lists(st.integers(0, 3), max_size=2))
+    make_changes([replayed], [each.change for each in snapshot.changes()])
+    assert replayed == argument
