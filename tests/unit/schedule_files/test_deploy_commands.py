@@ -119,12 +119,13 @@ def test_schedule_whose_end_has_passed_is_no_problem_for_a_new_cluster(cluster, 
     assert not jobs()
 
 
-def test_check_lists_upgrade_steps_on_request_and_still_succeeds(checkout):
-    checkout(seconds=60, schedules=("report", "old"))
-    run("deploy apply shop")
+def test_check_lists_upgrade_steps_on_request_and_still_succeeds(cluster, checkout):
     checkout(seconds=60)
+    cluster.client().create(payload={"task": "report", "args": {}}, concurrency_key="ann")
     assert "upgrade:" not in run("deploy check shop")
-    assert "upgrade: default.old a schedule that has left" in run("deploy check shop --upgrade")
+    assert "upgrade: report jobs with the same concurrency_key" in run(
+        "deploy check shop --upgrade"
+    )
 
 
 def test_check_says_that_a_schedule_will_move(checkout, jobs):

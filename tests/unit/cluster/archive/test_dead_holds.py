@@ -110,6 +110,7 @@ class Ledger:
         await self.nodes.complete()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @virtual
 async def test_held_keys_agree_with_their_model(history_nodes, seed):
