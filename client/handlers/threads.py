@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
 from timeball.client.handlers.context import CURRENT, ExecutionContext
 from timeball.client.handlers.durable_methods import INSIDE, SCOPE
 from timeball.client.handlers.exits import ORIGINS, TICKS
+from timeball.client.handlers.thread_maskers import pass_masker_to, with_masker
 from timeball.client.runtime.running import IN_POOL, STARTERS, calling_execution
 from timeball.client.transport.scopes import current_loop
 
@@ -123,8 +124,10 @@ def observe_threads() -> None:
 
     @functools.wraps(submit)
     def submitting(pool: ThreadPoolExecutor, function: Any, /, *args: Any, **kwargs: Any) -> Any:
-        context = calling_execution()
-        if context is None or _is_of_interpreters(pool):
+        if _is_of_interpreters(pool):
+            return submit(pool, function, *args, **kwargs)
+        function = with_masker(function)
+        if (context := calling_execution()) is None:
             return submit(pool, function, *args, **kwargs)
         work = None
         # A replay skips a checkpoint's function, so what that function starts is no branch.
@@ -155,6 +158,8 @@ def observe_threads() -> None:
                 # An async handler's daemon thread is a library's, and must not delay its waits.
                 if context in HANDLER_THREADS or not (IN_POOL.is_submitting or thread.daemon):
                     _STARTED[thread] = context.execution_id, context.token
+        if not (IN_POOL.is_submitting or _is_own(thread)):
+            pass_masker_to(thread)
         start(thread)
 
     Thread.start = recording  # type: ignore[method-assign, assignment]

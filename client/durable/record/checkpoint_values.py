@@ -42,7 +42,6 @@ _SENSITIVE_MESSAGES = {
     "call": ("the child of call {!r}", "create it with task.step, which masks that argument"),
     "name": ("the name {!r}", "name the call after something else"),
     "key": ("the key of limit {!r}", "declare the limit with sensitive=True"),
-    "restart": ("the value of restart", "leave it out, since the arguments survive a restart"),
 }
 
 
@@ -138,7 +137,7 @@ def decode_value(kind: ValueType, stored: Any) -> Any:
 
 def warn_if_sensitive(
     context: ExecutionContext,
-    kind: Literal["value", "call", "name", "key", "restart"],
+    kind: Literal["value", "call", "name", "key"],
     name: str,
     stored: Any,
 ) -> None:

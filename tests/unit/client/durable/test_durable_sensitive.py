@@ -48,7 +48,7 @@ def nowhere(run, card):
         (in_value, "the value of checkpoint 'charge'"),
         (in_child, "the child of call 'charge'"),
         (in_name, "the name '***/charge'"),
-        (in_restart, "the value of restart"),
+        (in_restart, None),
         (nowhere, None),
     ],
     ids=lambda value: getattr(value, "__name__", ""),

@@ -1,12 +1,16 @@
 """A secret is masked wherever a task's code or an address repeats it, and a replay still has it."""
 
+import asyncio
 import logging
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from click.testing import CliRunner
 
 from timeball.client import Client, configure, current_execution, current_sync_client, task
 from timeball.client.cli.app import main
+from timeball.client.handlers.log_capture import capture_log_records
 from timeball.client.testing import RecordingCluster
 
 CARD = "4111-1111-1111-1111"
@@ -33,6 +37,73 @@ def test_checkpoints_and_progress_are_masked_and_a_replay_gets_the_value():
         job.send_message("go")
         cluster.run_due()
         assert job.result() is True
+
+
+def charge(card):
+    log.warning("charging %s", card)
+
+
+def in_pool(function, *args):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(function, *args).result()
+
+
+def in_thread(function, *args):
+    thread = threading.Thread(target=function, args=args)
+    thread.start()
+    thread.join()
+
+
+def in_executor(function, *args):
+    async def run():
+        await asyncio.get_running_loop().run_in_executor(None, function, *args)
+
+    in_thread(asyncio.run, run())
+
+
+def in_checkpoint(start, *args):
+    current_execution().sync.checkpoint("charge", lambda: start(*args))
+
+
+@pytest.mark.parametrize(
+    "starts",
+    [
+        [in_pool],
+        [in_thread],
+        [in_executor],
+        [in_pool, in_thread],
+        [in_thread, in_pool],
+        [in_checkpoint, in_pool],
+        [in_checkpoint, in_thread],
+    ],
+    ids=lambda starts: " ".join(each.__name__ for each in starts),
+)
+def test_what_a_tasks_threads_log_is_masked(starts, caplog):
+    @task(sensitive=["card"])
+    def pay(card: str) -> None:
+        starts[0](*starts[1:], charge, card)
+
+    capture_log_records()
+    with RecordingCluster([pay], check_replays=False) as cluster:
+        job = pay.enqueue(CARD)
+        cluster.run_due()
+        job.result()
+    assert caplog.messages == ["charging ***"]
+
+
+def test_a_shared_pool_masks_the_secret_of_each_job_and_nothing_else(caplog):
+    @task(sensitive=["card"])
+    def pay(card: str) -> None:
+        pool.submit(charge, card).result()
+
+    capture_log_records()
+    cards = [f"card-{number:04}" for number in range(20)]
+    with ThreadPoolExecutor(2) as pool, RecordingCluster([pay]) as cluster:
+        for card in cards:
+            pay.enqueue(card)
+        cluster.run_due()
+        pool.submit(charge, cards[0]).result()
+    assert caplog.messages == ["charging ***"] * len(cards) + [f"charging {cards[0]}"]
 
 
 def from_variable(address, monkeypatch):
