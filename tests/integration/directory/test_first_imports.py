@@ -15,7 +15,8 @@ def note(event, arguments):
     if event == "import":  # opened each time, because the archive's process closes what it inherits
         with open(ROOT + ("/node" if is_node else "/program"), "ab") as notes:
             notes.write(arguments[0].encode() + b"\\n")
-sys.addaudithook(note)
+if not sys.orig_argv[-1].endswith("stand_in_main.py"):  # it has no event loop
+    sys.addaudithook(note)
 """
 PROGRAM = """
 import gc
