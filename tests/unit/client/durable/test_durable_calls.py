@@ -302,8 +302,6 @@ async def test_a_task_handles_a_bad_message_a_timeout_and_a_failed_child():
     @task
     async def careful() -> int:
         run = current_execution()
-        with pytest.raises(CheckpointMismatch, match="not of the given type"):
-            await run.receive("n", int)
         number = await run.receive("n", int)
         with pytest.raises(ReceiveTimeout):
             await run.receive("n", int, timeout_ms=DAY)

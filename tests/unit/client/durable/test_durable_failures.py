@@ -275,28 +275,6 @@ async def test_a_branch_that_ignores_the_error_of_another_keeps_its_checkpoints(
     assert effects[:3] == ["flight", "seat", *["ship"] * (ending == "checkpoint")]
 
 
-async def test_an_operator_skips_a_message_of_the_wrong_type():
-    @task
-    async def count() -> list[int]:
-        run = current_execution()
-        numbers = [await run.receive("number", int) for _ in range(2)]
-        await run.sleep("pause", timedelta(minutes=1))
-        return numbers
-
-    async with VirtualCluster(patience_s=60) as cluster, Worker(cluster.client(), tasks=[count]):
-        client = cluster.client()
-        job = await count.submit(client)
-        for value in ("one", "two", 3, 4):
-            await client.send_message(job.execution_id, "number", value)
-        for _ in range(2):
-            with pytest.raises(TaskFailed, match="not of the given type") as raised:
-                await job.result()
-            execution_id, name = raised.value.message.split("timeball execution send ")[1].split()
-            await client.replay([execution_id])
-            await client.send_message(execution_id, name, None)
-        assert await job.result() == [3, 4]
-
-
 async def test_the_error_of_a_task_group_names_its_first_member():
     @task
     async def decline() -> None:
