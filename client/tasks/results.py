@@ -30,7 +30,7 @@ from timeball.client.api.read_ahead import ReadAhead
 from timeball.client.api.rescheduling import checked_time
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync
 from timeball.client.api.wait_reasons import REASON_TIMEOUT_MS, known_reason, with_reason
-from timeball.client.definitions.times import Duration, duration_ms
+from timeball.client.definitions.times import Duration
 from timeball.client.errors import NotFound, from_problem
 from timeball.client.messages import (
     ENDED,
@@ -165,21 +165,6 @@ def _describe_unfinished(task: str, execution: ExecutionView) -> str:
     )
 
 
-def warn_if_blocking(task: str, queue: str, wait_ms: Duration) -> None:
-    """Warn a running task that waits for a result from its own queue, whose slots it may fill."""
-    context = calling_execution()
-    if context and context.queue == queue and duration_ms(wait_ms, "wait_ms") > 0:
-        _warn_of_held_slot(context, task)
-
-
-def _warn_of_held_slot(context: Any, task: str) -> None:
-    context.warn(
-        f"the task holds a slot while it waits for the result of {task!r} from its own queue. "
-        "If all slots wait like this, that job never runs. Use `await run.wait_for(name, job)` "
-        "or `run.sync.wait_for(name, job)`, which frees the slot"
-    )
-
-
 class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
     """A `JobCreated` that remembers its task and client.
 
@@ -294,13 +279,16 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
         return cast("JobState", execution.shown_state)
 
     def _warn_if_polling(self, execution: ExecutionView) -> None:
-        """Like `warn_if_blocking`. A durable task is exempt: it may free its slot between polls."""
+        """A worker cannot tell polls from work. A durable task may free its slot between them."""
         context = calling_execution()
         if context and context.queue == execution.queue and context.durable is None:
             polls = vars(self).get("polls", 0) + 1
             vars(self)["polls"] = polls
             if polls == _POLLS_OF_A_WAIT:
-                _warn_of_held_slot(context, execution.task)
+                context.warn(
+                    f"the task holds a slot while it polls a job of {execution.task!r} in its own "
+                    "queue. If all slots do so, that job never runs. Wait with `result()` instead"
+                )
 
     async def _progress(self) -> Any:
         return await facts.remembered(facts.Read(self.id, "progress", Any), self._read_progress)

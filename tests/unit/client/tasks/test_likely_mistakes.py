@@ -139,14 +139,15 @@ def test_delay_that_would_become_a_keyword_argument_is_refused(timeball_immediat
 
 
 @task
-def waits_for_its_own_queue() -> str:
+def polls_its_own_queue() -> str:
     current_execution().warn("the task's own warning is no mistake")
-    return send.enqueue().result()
+    job = send.with_options(delay=HOUR).enqueue()
+    return [job.state() for _ in range(3)][-1]
 
 
 def test_fixture_issues_the_warnings_of_an_execution(timeball_immediate):
     with warns_once("holds a slot"):
-        waits_for_its_own_queue.enqueue()
+        polls_its_own_queue.enqueue()
 
 
 @task
@@ -171,8 +172,8 @@ def test_look_at_a_job_that_cannot_keep_it_from_running_is_silent(timeball_immed
 
 def test_error_filter_fails_the_test_but_not_the_job(timeball_immediate):
     with pytest.raises(UsageWarning, match="holds a slot"), mistakes.reporting_to_test():
-        result = waits_for_its_own_queue.enqueue().result()
-    assert result == "hello ann"
+        result = polls_its_own_queue.enqueue().result()
+    assert result == "scheduled"
 
 
 async def test_error_filter_fails_the_test_although_a_worker_retries_the_job(timeball_cluster):

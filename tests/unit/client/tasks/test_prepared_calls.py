@@ -6,7 +6,7 @@ import pytest
 
 from timeball import App, Debounce, Ending, Every, Retry
 from timeball.client import InvalidRequest
-from timeball.client.testing import RecordingCluster, VirtualCluster
+from timeball.client.testing import RecordingCluster
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
 DAY = timedelta(days=1)
@@ -123,19 +123,3 @@ def test_prepared_call_of_a_periodic_task_runs_once(recording):
     tick.enqueue_many([tick.prepare(), tick.with_options(delay=DAY).prepare()])
     recording.advance(3 * DAY)
     assert len(recording.enqueued()) == 2
-
-
-@pytest.mark.parametrize("queue", ["own", "other"])
-async def test_task_is_warned_only_of_a_wait_for_a_call_in_its_own_queue(queue, caplog):
-    own = App("own", queue="own")
-    child = own.task(name="child")(remind.function)
-
-    @own.task(name="parent")
-    async def parent() -> None:
-        (job,) = await child.aenqueue_many([child.with_options(queue=queue, delay=DAY).prepare(1)])
-        with pytest.raises(TimeoutError):
-            await job.result(wait_ms=1_000)
-
-    async with VirtualCluster(tasks=own):
-        await (await parent.aenqueue()).result()
-    assert ("holds a slot" in caplog.text) == (queue == "own")

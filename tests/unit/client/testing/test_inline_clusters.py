@@ -160,7 +160,6 @@ def test_a_recurring_job_runs_as_the_clock_advances(timeball_immediate):
     assert recipients() == ["ann"] * 3
 
 
-@pytest.mark.filterwarnings("ignore:the task holds a slot")
 def test_nested_jobs_run_after_their_task_unless_it_waits_for_them(timeball_immediate):
     @task
     def parent() -> None:
