@@ -38,7 +38,6 @@ _warned: set[tuple[str, str]] = set()
 """Each task is named once for each kind of call."""
 
 _SENSITIVE_MESSAGES = {
-    "value": ("the value of checkpoint {!r}", "leave it out of what the function returns"),
     "call": ("the child of call {!r}", "create it with task.step, which masks that argument"),
     "name": ("the name {!r}", "name the call after something else"),
     "key": ("the key of limit {!r}", "declare the limit with sensitive=True"),
@@ -137,13 +136,13 @@ def decode_value(kind: ValueType, stored: Any) -> Any:
 
 def warn_if_sensitive(
     context: ExecutionContext,
-    kind: Literal["value", "call", "name", "key"],
+    kind: Literal["call", "name", "key"],
     name: str,
     stored: Any,
 ) -> None:
-    """Warn if a name, a key, a value or the job of a "call" repeats a sensitive argument.
+    """Warn if a name, a key or the job of a "call" repeats a sensitive argument.
 
-    A replay needs the value itself, so it cannot be masked as an error message is.
+    The cluster finds things by these, so they are not masked as a checkpoint's value is.
     """
     masker = masker_of(context)
     key = (context.delivery.task, kind)

@@ -1,4 +1,4 @@
-"""A durable call warns if what it stores repeats a sensitive argument."""
+"""A durable call warns if it stores a sensitive argument where that is not masked."""
 
 import pytest
 
@@ -45,7 +45,7 @@ def nowhere(run, card):
 @pytest.mark.parametrize(
     ("body", "warning"),
     [
-        (in_value, "the value of checkpoint 'charge'"),
+        (in_value, None),
         (in_child, "the child of call 'charge'"),
         (in_name, "the name '***/charge'"),
         (in_restart, None),
