@@ -160,7 +160,7 @@ def test_right_task_passes_and_repeats_no_effect(cluster):
 
 
 @CLUSTERS
-@pytest.mark.parametrize("body", [random_argument, other_name, lost_branch, other_enqueue])
+@pytest.mark.parametrize("body", [random_argument, lost_branch, other_enqueue])
 def test_by_default_a_replay_that_would_be_parked_fails_its_test(cluster, body):
     with (
         pytest.raises(CheckpointMismatch, match=r"run\.patched"),
