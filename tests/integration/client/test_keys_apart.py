@@ -58,8 +58,15 @@ KEYS = 50
 ENDS = ("cancel", "timeout", "deadline", "kill", "none")
 
 
-@pytest.mark.parametrize(("rounds", "kills_worker"), [(2, False), (8, True)], ids=["few", "many"])
-async def test_jobs_of_one_key_never_overlap(tmp_path, shared_cluster, rounds, kills_worker):
+async def test_jobs_of_one_key_never_overlap(tmp_path, shared_cluster):
+    await check_keys(tmp_path, shared_cluster, rounds=2, kills_worker=False)
+
+
+async def test_many_jobs_of_one_key_never_overlap_when_their_worker_dies(tmp_path, shared_cluster):
+    await check_keys(tmp_path, shared_cluster, rounds=8, kills_worker=True)
+
+
+async def check_keys(tmp_path, shared_cluster, rounds, kills_worker):
     rng = random.Random(rounds)
     path = tmp_path / "records"
     path.touch()
