@@ -21,6 +21,8 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, NoReturn
 
+from timeball.client.runtime.mistakes import end_postponing_threads
+
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 _PR_GET_CHILD_SUBREAPER = 37
@@ -160,8 +162,11 @@ def _trees(pending: list[int], children: dict[int, list[int]]) -> set[int]:
 
 def reap_orphans() -> None:
     """Continue in a child if this process adopts orphans, and would lose nothing by that."""
+    if sys.platform != "linux" or not _adopts_orphans():
+        return
+    end_postponing_threads()  # an enqueue before `app.run()` may have left one
     # A fork copies only the calling thread, so the worker would lose any others.
-    if sys.platform != "linux" or threading.active_count() > 1 or not _adopts_orphans():
+    if threading.active_count() > 1:
         return
     # The child could not wait for the program's earlier subprocesses. One in another session, as a
     # directory's node is, has been detached.

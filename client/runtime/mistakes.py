@@ -117,6 +117,18 @@ def warn_of_repeated_put() -> None:
     )
 
 
+class _Postponed(threading.Timer):
+    """The thread of a `soon_or_at_exit`."""
+
+
+def end_postponing_threads() -> None:
+    """Leave the calls of `soon_or_at_exit` to the exit, so that this process can fork safely."""
+    for thread in threading.enumerate():
+        if isinstance(thread, _Postponed):
+            thread.cancel()
+            thread.join()
+
+
 def soon_or_at_exit(action: Callable[[], None], delay_s: float) -> None:
     """Postpone a call, such as a warning that the program's next lines may make needless.
 
@@ -130,7 +142,7 @@ def soon_or_at_exit(action: Callable[[], None], delay_s: float) -> None:
         if os.getpid() == pid and first.acquire(blocking=False):
             action()
 
-    timer = threading.Timer(delay_s, call_once)
+    timer = _Postponed(delay_s, call_once)
     timer.daemon = True
     try:
         timer.start()

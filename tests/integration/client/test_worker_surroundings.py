@@ -8,6 +8,7 @@ import pytest
 import pytest_asyncio
 
 from support.tasks.worker_programs import open_project
+from timeball.client import Client
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -86,6 +87,8 @@ if __name__ == "__main__":
             time.sleep(600)
     if os.path.exists("earlier"):
         kept.append(subprocess.Popen("exit 5", shell=True))
+    if os.path.exists("enqueues"):
+        echo.enqueue()
     app.run()
 """
 AS_SCRIPT = ("sh", "-c", 'exec "$0" tasks.py')
@@ -171,8 +174,13 @@ async def test_a_replacement_never_shares_its_index_with_the_old_process(project
 
 
 async def test_app_run_as_process_1_reaps_orphans_and_keeps_exit_codes(project):
-    worker = await project.run("worker tasks", (*LIKE_PROCESS_1, *AS_SCRIPT))
-    orphan, code = await project.result(await project.call("orphan"))
+    (project.directory / "enqueues").touch()  # which starts the directory's node, and a thread
+    address = f"dir:{project.directory}/jobs"
+    variables = ("env", "TIMEBALL_API_KEY=", "TIMEBALL_CA_FILE=", f"TIMEBALL_URLS={address}")
+    worker = await project.run("worker tasks", (*variables, *LIKE_PROCESS_1, *AS_SCRIPT))
+    await worker.ready()
+    async with Client(address) as project.client:
+        orphan, code = await project.result(await project.call("orphan"))
     assert code == 3
     async with asyncio.timeout(10):
         while is_in_proc(str(orphan)):  # noqa: ASYNC110 (other processes tell nobody)
