@@ -55,7 +55,7 @@ SEEDS ?= 200
 FIRST ?= 0
 
 .PHONY: demo bench figures wheel core core-0 core-1 test check static test-virtual test-realtime \
-	release-check test-interpreted test-long test-compiled test-sqlalchemy test-upgrade test-stalls test-lowest test-macos test-windows test-hosts \
+	release-check test-interpreted test-long test-compiled test-sqlalchemy test-python-flags test-upgrade test-stalls test-lowest test-macos test-windows test-hosts \
 	lint types types-python types-systems types-ui layers docs \
 	format format-ui fuzz simulate chaos chaos-haproxy timetables mutants model cost record-cost setup chromium spin valgrind \
 	cost-of-tenants system-packages programs node_modules screenshot record-release pins clean
@@ -186,6 +186,16 @@ test-sqlalchemy: $(TOOLS) core-0
 	$(call install_fast,build/sqlalchemy/bin/python,--editable '.[dev]')
 	$(BIN)/python -m pip --python build/sqlalchemy/bin/python install --quiet 'sqlalchemy==2.0.59'
 	build/sqlalchemy/bin/python -m pytest $(PARALLEL) $(SQLALCHEMY_TESTS)
+
+# The manual's samples and the examples, under two settings of Python that change what programs do.
+# pytest's rewriting of assertions fails on its own imports if those are lazy.
+SAMPLE_TESTS := tests/project/test_samples.py tests/unit/client/agents/test_agents_guide.py \
+	tests/integration/examples tests/integration/directory/test_readme.py \
+	$(addprefix tests/integration/apps/test_,client_and_worker_guides.py django_example.py tutorial.py \
+	web_examples.py web_guide.py)
+test-python-flags: setup core-0
+	PYTHON_LAZY_IMPORTS=all PYTEST_ADDOPTS=--assert=plain $(PYTEST) $(BY_FILE) 3 $(SAMPLE_TESTS)
+	PYTHON_THREAD_INHERIT_CONTEXT=1 $(PYTEST) $(BY_FILE) 3 $(SAMPLE_TESTS)
 
 # What runs on Windows, from a wheel and under Wine. It takes 3 GB in build/wine. Run it on an idle
 # machine: every file and socket call waits for Wine's one server process.
