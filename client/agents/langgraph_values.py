@@ -12,7 +12,6 @@ replay does not assign again.
 import base64
 import dataclasses
 import functools
-import sys
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -23,6 +22,7 @@ from pydantic import BaseModel, PydanticUserError, TypeAdapter
 
 from timeball.client.agents import calls, runs
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
+from timeball.client.runtime.lazy_imports import imported_module
 from timeball.client.runtime.script_names import SCRIPT_FIELD, module_here, script_field
 
 _TYPE = "$type"
@@ -167,12 +167,12 @@ def _fields_of(value: Any) -> dict[str, Any] | None:
 
 
 def _find(name: str, script: str | None) -> Any:
-    """Stored data must not choose what is imported, so only loaded modules count."""
+    """Stored data must not choose what is imported, so only the program's modules count."""
     module, _, path = name.partition(":")
     module = module_here(module, path, script)
     try:
-        return functools.reduce(getattr, path.split("."), sys.modules[module])
-    except AttributeError, KeyError:
+        return functools.reduce(getattr, path.split("."), imported_module(module))
+    except AttributeError:
         raise CheckpointMismatch(f"no imported module has the class {name}") from None
 
 

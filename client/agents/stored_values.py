@@ -5,13 +5,13 @@ from __future__ import annotations
 import copy
 import dataclasses
 import functools
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any
 from zoneinfo import ZoneInfo
 
+from timeball.client.runtime.lazy_imports import imported_module
 from timeball.client.runtime.script_names import SCRIPT_FIELD, module_here, script_field
 from timeball.client.values.pydantic_models import is_model_class
 
@@ -138,10 +138,12 @@ def _datetimes_in(value: Any) -> Iterator[datetime]:
 
 
 def _class_named(name: str, script: str | None) -> type:
-    """Stored data imports nothing."""
+    """Stored data loads only what the program has imported."""
     module, _, path = name.partition(":")
     module = module_here(module, path, script)
-    found: object = functools.reduce(getattr, path.split("."), sys.modules[module])
+    if (home := imported_module(module)) is None:
+        raise KeyError(module)
+    found: object = functools.reduce(getattr, path.split("."), home)
     if not isinstance(found, type):
         raise KeyError(name)
     return found

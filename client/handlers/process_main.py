@@ -64,6 +64,7 @@ from timeball.client.handlers.stop_handlers import STOP_SIGNALS, install_stop_ha
 from timeball.client.handlers.threads import observe_threads, wait_for_outlasting_work
 from timeball.client.handlers.timeouts import AttemptTimedOut, stack_of
 from timeball.client.messages import Delivery, Suspension
+from timeball.client.runtime.lazy_imports import load_registrations
 from timeball.client.runtime.logs import extra_of, flush_each_printed_line
 from timeball.client.workflows.follow_ups import EncodedFollowUps
 
@@ -249,6 +250,7 @@ class _Child:
         threading.Thread(target=self._send_progress, daemon=True).start()
 
     def work(self) -> None:
+        has_registrations = False
         while True:
             run, context = self._runs.get()
             ended: bytes | BaseException
@@ -256,6 +258,9 @@ class _Child:
                 function = _HandlerUnpickler(run).load()
                 # This follows the load, which is what imports the task's SQLAlchemy here.
                 observe_sqlalchemy()
+                if not has_registrations:
+                    load_registrations()
+                    has_registrations = True
                 if run.reports_import:
                     self._send(Imported())
                 if not logging.root.handlers:  # else the program has configured logging here too

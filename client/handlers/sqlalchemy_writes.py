@@ -9,8 +9,11 @@ import re
 import sys
 from contextlib import suppress
 from contextvars import ContextVar
+from importlib import import_module
 from typing import Any
 from weakref import ref
+
+from timeball.client.runtime.import_watch import after_import
 
 _sessions: ContextVar[tuple[ref[Any], ...]] = ContextVar("timeball_sessions", default=())
 """The sessions that have begun a transaction in this context."""
@@ -27,15 +30,20 @@ def is_write(sql: object) -> bool:
     return isinstance(sql, str) and bool(_WRITE.match(sql))
 
 
-def observe_sqlalchemy() -> bool:
-    """Add the listeners if the program uses SQLAlchemy, and return whether it does.
+def observe_sqlalchemy() -> None:
+    """Add the listeners now, or as soon as the program imports SQLAlchemy.
 
     Call it before jobs run: a thread fails if an event gets a listener while it handles that event.
     """
     # Another thread may be in the middle of importing it, so the module alone proves nothing.
-    if is_used := hasattr(sys.modules.get("sqlalchemy.orm"), "Session"):
+    if hasattr(sys.modules.get("sqlalchemy.orm"), "Session"):
         _listen()
-    return is_used
+    elif "sqlalchemy" in sys.modules and "sqlalchemy.orm" in sys.lazy_modules:
+        import_module("sqlalchemy.orm")  # a connection may write before any session is used
+        _listen()
+    else:
+        after_import("sqlalchemy", observe_sqlalchemy)
+        after_import("sqlalchemy.orm", _listen)
 
 
 # The block is a checkpoint's function. A wait rolls its uncommitted writes back, and the replay

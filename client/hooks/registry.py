@@ -43,6 +43,8 @@ class Hooks:
         self.before_enqueue: tuple[Hook, ...] = ()
         self.of_run: dict[HookKind, tuple[Hook, ...]] = {}
         """The other kinds that have hooks. A task's handler keeps this very dict."""
+        self.is_complete = False
+        """Whether the lazily imported modules that may add a `before_enqueue` have been loaded."""
         self._own: list[tuple[HookKind, Hook]] = []
         self._parent = parent
         self._children: list[Hooks] = []
@@ -159,7 +161,7 @@ class AsyncCaller:
         result: object
         if inspect.iscoroutinefunction(hook):
             result = hook(argument)
-        elif "django.db" in sys.modules:
+        elif django_project.may_use_database():
             from asgiref.sync import sync_to_async
 
             result = await sync_to_async(self._call_plain)(hook, argument)

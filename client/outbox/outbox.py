@@ -1,6 +1,5 @@
 """`Outbox`: a database whose committed rows become jobs."""
 
-import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from datetime import timedelta
@@ -25,6 +24,7 @@ from timeball.client.outbox.backlog import summary_of
 from timeball.client.outbox.errors import NotCommitted, RowPending
 from timeball.client.outbox.table import OutboxTable, State, StoredRow
 from timeball.client.outbox.waiting import ID_PREFIX, relay_once, wait_for_row
+from timeball.client.runtime import django_project
 
 KEEP_SENT_MS = 86_400_000
 # A discarded row keeps this result, so its handle raises `RowRefused`.
@@ -204,7 +204,7 @@ def as_outboxes(given: Outbox | Sequence[Outbox] | None) -> tuple[Outbox, ...]:
 
 def django_outboxes(urls: Sequence[str] = ()) -> list[Outbox]:
     """Return the outboxes of this process's Django project; with `urls`, only for that cluster."""
-    if "django.db" not in sys.modules:
+    if not django_project.may_use_database():
         return []
     from timeball.client.outbox.adapters import django
 

@@ -14,6 +14,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from timeball.client.runtime.lazy_imports import imported_module
+
 SETTINGS_VARIABLE = "DJANGO_SETTINGS_MODULE"
 
 _APP = "timeball.client.django"
@@ -39,6 +41,11 @@ def is_ready() -> bool:
     """Whether Django is set up. A library may have imported it in a program that has no project."""
     registry = getattr(sys.modules.get("django.apps"), "apps", None)
     return registry is not None and bool(registry.ready)
+
+
+def may_use_database() -> bool:
+    """Whether code may use Django's ORM, which a lazy import loads only at its first use."""
+    return "django.db" in sys.modules or is_ready()
 
 
 def has_models() -> bool:
@@ -68,8 +75,10 @@ def time_zone() -> str | None:
 
 def _backends() -> dict[str, Any]:
     """Return the setting `TASKS`, with "default" first; nothing unless Django is in use."""
-    settings: Any = getattr(sys.modules.get("django.conf"), "settings", None)
-    if settings is None or not (settings.configured or os.environ.get(SETTINGS_VARIABLE)):
+    is_named = os.environ.get(SETTINGS_VARIABLE)
+    module = imported_module("django.conf") if is_named else sys.modules.get("django.conf")
+    settings: Any = getattr(module, "settings", None)
+    if settings is None or not (settings.configured or is_named):
         return {}
     # The first Timeball backend names the cluster of the process's client and of the outbox.
     return dict(sorted(getattr(settings, "TASKS", {}).items(), key=lambda x: x[0] != "default"))

@@ -8,6 +8,7 @@ import copy
 import functools
 import inspect
 import os
+from annotationlib import Format, ForwardRef
 from collections.abc import (
     Callable,
     Collection,
@@ -81,7 +82,7 @@ class BatchTask[T, R](Task[[T], R]):
         (self._argument,) = self._parameters.signature.parameters
         self._per = [path.split(".") for path in per]
         self.batch_per = tuple(f"{self._argument}.{path}" for path in per)
-        item = self._parameters.type_of(self._argument).kind
+        item = self._parameters.kind_so_far(self._argument)
         fields = fields_of(item)
         for first, *_ in self._per:
             if fields is not None and first not in fields and not hasattr(item, first):
@@ -98,7 +99,7 @@ class BatchTask[T, R](Task[[T], R]):
     def _tenant_argument(self, path: str, *, is_own: bool) -> TenantArgument | None:
         """A batch task has one argument, so `tenant` names a field of its items, like `per`."""
         (argument,) = self._parameters.signature.parameters
-        item = self._parameters.type_of(argument).kind
+        item = self._parameters.kind_so_far(argument)
         fields = fields_of(item)
         first = path.partition(".")[0]
         if fields is None or first in fields or hasattr(item, first):
@@ -376,10 +377,17 @@ def _for_one_item(function: Callable[..., Any], task: str) -> Callable[..., Any]
     """Return a function of one item, with the types of one. Raises TypeError."""
     signature = signature_of(function)
     parameters = list(signature.parameters.values())
+    # The type of an item may not be defined yet. `Task` resolves it later, as that of any task.
+    outline = functools.partial(resolve, function, may_import=False, format=Format.FORWARDREF)
+    listed = outline(parameters[0].annotation) if len(parameters) == 1 else None
+    returned = outline(signature.return_annotation)
     try:
-        listed = resolve(function, parameters[0].annotation) if len(parameters) == 1 else None
-        returned = resolve(function, signature.return_annotation)
-    except (NameError, AttributeError) as error:
+        # The whole type is not known, as with an alias, and so cannot be taken apart.
+        if isinstance(listed, ForwardRef):
+            listed = resolve(function, listed)
+        if any(isinstance(each, ForwardRef) for each in members(returned)):
+            returned = resolve(function, returned)
+    except (NameError, AttributeError, ImportError) as error:
         raise Unresolved(f"the function of batch task {task!r}", error) from None
     item = Any if listed in (Any, list) else item_type(listed)
     is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)

@@ -12,6 +12,7 @@ from timeball.client.definitions.job_names import name_of
 from timeball.client.errors import InvalidRequest, TimeballError
 from timeball.client.messages import MAX_BATCH, DeclaredJob, Recurring, ScheduleDeclaration
 from timeball.client.messages.schedule_list import app_module
+from timeball.client.runtime.lazy_imports import values_in
 from timeball.client.runtime.script_names import importable_name, variables_of
 from timeball.client.tasks.app import App
 from timeball.client.tasks.declared_job import (
@@ -209,7 +210,7 @@ def _is_periodic(task: Task[..., Any]) -> bool:
 
 
 def _tasks_in(module: str) -> list[Task[..., Any]]:
-    values = list(variables_of(module).values())
+    values = values_in(variables_of(module))
     # `isinstance` would evaluate a lazy object.
     return [value for value in values if issubclass(type(value), Task)]
 

@@ -21,7 +21,9 @@ from timeball.client.messages import (
     RateLimit,
 )
 from timeball.client.messages.validation import suggestion, validated
+from timeball.client.runtime.lazy_imports import values_in
 from timeball.client.runtime.mistakes import warn_of_mistake
+from timeball.client.runtime.script_names import variables_of
 from timeball.client.tasks.named_limits import is_reload
 
 if TYPE_CHECKING:
@@ -130,7 +132,7 @@ def _apps_of(tasks: Sequence[Task[..., Any]], modules: Iterable[str]) -> list[An
     """
     found: list[Any] = [task.app for task in tasks]
     for name in sorted({*modules, *(task.__module__ for task in tasks if task.app is None)}):
-        found += list(getattr(sys.modules.get(name), "__dict__", {}).values())
+        found += values_in(variables_of(name))
     # `isinstance` would evaluate a lazy object.
     return list(dict.fromkeys(each for each in found if issubclass(type(each), QueueMethods)))
 
@@ -187,6 +189,6 @@ def _declared_limits(tasks: Sequence[Task[..., Any]], apps: list[Any]) -> tuple[
     for task in tasks:
         found += task.declared_options.get("limits", ())
     for name in sorted({task.__module__ for task in tasks}):
-        found += getattr(sys.modules.get(name), "__dict__", {}).values()
+        found += values_in(variables_of(name))
     declared = (each.declaration for each in found if type(each) is Limit)
     return tuple(dict.fromkeys(each for each in declared if each is not None))

@@ -13,7 +13,8 @@ from collections.abc import Iterable, Sequence
 from importlib import import_module
 from typing import Any
 
-from timeball.client.runtime.script_names import importable_name
+from timeball.client.runtime.lazy_imports import load_definitions, values_in
+from timeball.client.runtime.script_names import importable_name, variables_of
 from timeball.client.tasks.app import APPS, App
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.script import file_of
@@ -33,6 +34,7 @@ def tasks_in(given: Sequence[Task[..., Any] | App] | App) -> list[Task[..., Any]
             continue
         for module in each.include:
             import_module(module)
+        load_definitions()
         apps.append(each)
         tasks += each.tasks.values()
     warn_of_plain_tasks(apps, tasks)
@@ -104,7 +106,7 @@ def warn_of_plain_tasks(apps: Iterable[App], served: Sequence[Task[..., Any]]) -
 
 def _plain_tasks_of(module: str) -> list[Task[..., Any]]:
     """Return the tasks without an app that a module has, and defines itself or in a submodule."""
-    values = list(getattr(sys.modules.get(module), "__dict__", {}).values())
+    values = values_in(variables_of(module))
     tasks = [x for x in values if issubclass(type(x), Task)]  # `isinstance` evaluates lazy proxies
     # A task that the module has only imported may be meant for another worker.
     return [x for x in tasks if x.app is None and f"{x.__module__}.".startswith(f"{module}.")]

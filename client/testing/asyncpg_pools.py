@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 from timeball.client.handlers.context import CURRENT
+from timeball.client.runtime.import_watch import after_import
 from timeball.client.testing.virtual_time import querying
 from timeball.client.transport.scopes import current_loop
 
@@ -30,6 +31,8 @@ def separating_loops() -> Iterator[None]:
     """Replace a connection that another loop has opened, until the block ends."""
     if hasattr(sys.modules.get("sqlalchemy"), "QueuePool"):
         _listen()
+    else:
+        after_import("sqlalchemy", _listen)
     # The listeners are global and stay for good, so they check whether a cluster is open.
     _open_clusters.append(None)
     try:

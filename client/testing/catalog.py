@@ -8,6 +8,7 @@ from typing import Any
 
 from timeball.client.messages import QueueDeclarations, Reaction
 from timeball.client.runtime import django_project
+from timeball.client.runtime.lazy_imports import load_definitions
 from timeball.client.tasks import App, Task
 from timeball.client.tasks.endings import defined_task
 from timeball.client.tasks.queues import queue_declarations
@@ -120,6 +121,7 @@ class Catalog:
 
     def _imported_by_name(self) -> dict[str, list[Task[..., Any]]]:
         if self._searched_modules != len(sys.modules):
+            load_definitions()
             self._imported = _by_name(_imported_tasks())
             self._searched_modules = len(sys.modules)
         return self._imported

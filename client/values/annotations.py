@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import inspect
+from annotationlib import Format
 from collections import abc
 from collections.abc import Callable, Iterable, Sequence
 from types import SimpleNamespace, UnionType
@@ -10,37 +11,50 @@ from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 
 import msgspec
 
+from timeball.client.runtime.lazy_imports import without_pending
 from timeball.client.values import pydantic_models
 
 LISTS = (list, abc.Iterable, abc.Collection, abc.Sequence, abc.MutableSequence)
 SETS: tuple[Any, ...] = (set, frozenset, abc.Set, abc.MutableSet)
 MAPPINGS = (dict, abc.Mapping, abc.MutableMapping)
+UNRESOLVED_REMEDY = (
+    "import it at module level, with `lazy import` or `lazy from` in place of `if TYPE_CHECKING`"
+)
 
 
 class Unresolved(TypeError):
     """An annotation names something that does not exist, or not yet, as during an import."""
 
-    def __init__(self, what: str, error: NameError | AttributeError) -> None:
+    def __init__(self, what: str, error: NameError | AttributeError | ImportError) -> None:
+        if isinstance(error, ImportError):
+            super().__init__(f"{what}: cannot import what its annotation names: {error}")
+            return
         name = repr(error.name) if error.name else f"a name ({error})"
-        super().__init__(
-            f"{what}: cannot resolve {name} in its annotation; define or import it at module "
-            "level, outside of `if TYPE_CHECKING`"
-        )
+        super().__init__(f"{what}: cannot resolve {name} in its annotation; {UNRESOLVED_REMEDY}")
 
 
-def resolve(function: Callable[..., Any], annotation: Any) -> Any:
+def resolve(
+    function: Callable[..., Any],
+    annotation: Any,
+    *,
+    may_import: bool = True,
+    format: Format = Format.VALUE,
+) -> Any:
     """Evaluate an annotation of `function`; a missing one is `Any`.
 
-    Raises NameError or AttributeError.
+    Without `may_import`, a lazy import that has not been performed counts as an undefined name.
+    Raises NameError, AttributeError or ImportError.
     """
     if annotation is inspect.Parameter.empty:
         return Any
     # The names in an annotation belong to the function's module, and not to its decorator's.
     function = inspect.unwrap(function)
     if isinstance(function, functools.partial):
-        return resolve(function.func, annotation)
+        return resolve(function.func, annotation, may_import=may_import, format=format)
     module = inspect.getmodule(function)
     names = getattr(function, "__globals__", vars(module) if module else {})
+    if not may_import:
+        names = without_pending(names)
     # A method of `class Box[T]` may name the parameters of its class.
     owner = names.get(getattr(function, "__qualname__", "").rpartition(".")[0])
     parameters = {
@@ -50,7 +64,9 @@ def resolve(function: Callable[..., Any], annotation: Any) -> Any:
     }
     # One annotation is evaluated alone, so that another's undefined name does not fail it.
     holder = SimpleNamespace(__annotations__={"it": annotation})
-    kind = get_type_hints(holder, names, parameters or None, include_extras=True)["it"]
+    kind = get_type_hints(holder, names, parameters or None, include_extras=True, format=format)[
+        "it"
+    ]
     return Any if kind is object else kind
 
 

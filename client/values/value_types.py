@@ -236,13 +236,15 @@ class ValueType:
         annotation: Any,
         what: str,
         adjust: Callable[[Any], Any] = lambda kind: kind,
+        *,
+        may_import: bool = True,
     ) -> ValueType:
         """Evaluate an annotation of a function. Raises TypeError or `Unresolved`, naming `what`."""
         kind = None
         try:
-            kind = adjust(resolve(function, annotation))
+            kind = adjust(resolve(function, annotation, may_import=may_import))
             return cls(kind)
-        except (NameError, AttributeError) as error:
+        except (NameError, AttributeError, ImportError) as error:
             raise Unresolved(what, error) from None
         except TypeError as error:
             remedy = ROW_REMEDY if has_rows(kind) else f"{REMEDY} before the task"

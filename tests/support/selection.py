@@ -98,6 +98,7 @@ TIERS = {
             "only_a_directory twenty_processes idle_client newer_client long_path settings_apply",
         ),
         *_of("integration/directory/test_directory_node.py", "node_of_a_deleted_directory_ack"),
+        *_of("integration/directory/test_lazy_imports.py", "a_replay a_worker"),
         *_of("integration/directory/test_program_workers.py", "worker_outlives"),
         *_of("integration/directory/test_script_names.py", "namesake"),
         *_of("integration/directory/test_small_products.py", "readme_example"),

@@ -4,7 +4,6 @@ The value may be a handle, or a list, tuple or dict with handles as its items.
 """
 
 import functools
-import sys
 from collections.abc import Callable
 from typing import Any, NoReturn
 
@@ -12,6 +11,7 @@ import msgspec
 
 from timeball.client.messages import JobCreated
 from timeball.client.outbox import destination
+from timeball.client.runtime.lazy_imports import imported_module
 from timeball.client.runtime.script_names import SCRIPT_FIELD, module_here, script_field
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.results import SyncTaskJob, TaskJob
@@ -82,8 +82,8 @@ def _decode(owner: Any, value: Any) -> Any:
     is_async = kind in (TaskJob, WorkflowRun)
     if "job" in value and not isinstance(owner, Task):
         module, name = value["task"]
-        # Stored data never imports a module. `_seen` covers a task that is no attribute of one.
-        home = sys.modules.get(module_here(module, name, value.get(SCRIPT_FIELD)))
+        # `_seen` covers a task that is no attribute of a module.
+        home = imported_module(module_here(module, name, value.get(SCRIPT_FIELD)))
         found = getattr(home, name, None)
         owner = found if isinstance(found, Task) else _seen.get((module, name))
     # A handle without an owner is still returned. Only reading its result fails.
