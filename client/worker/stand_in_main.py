@@ -32,8 +32,8 @@ lazy from timeball.client.api import connection, sync_client
 _SILENT_TICKS = 3
 """Counted rather than timed, because this process may have been suspended too."""
 _BEATS_PER_LEASE = 3
-_MIN_LEASE_TO_IMPORT_MS = 3_000
-"""A shorter lease could expire while the client is imported, so that is then done at the start."""
+_MIN_LEASE_TO_IMPORT_MS = 10_000
+"""A shorter lease could expire while a busy machine imports the client, so that is done first."""
 _MARK_S = 0.01
 """By then a worker that has missed the mark of withdrawal has certainly noted its leases."""
 _TIMED_OUT = "the attempt exceeded its timeout while C code held the GIL of its worker"
