@@ -150,6 +150,7 @@ async def test_same_code_wakes_nothing_and_a_rollback_does(shop, monkeypatch):
             await shop.worker.stop()
             await shop.cluster.advance(seconds=3)
         await Shop.deploy(shop, step)
+        await shop.cluster.advance(seconds=2)  # the leader sees it
 
     monkeypatch.setattr(shop, "deploy", deploy)
     (job,) = await shop.park()
