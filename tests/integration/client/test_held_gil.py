@@ -40,7 +40,7 @@ def parse():
 
 @task
 def neighbour():
-    print("waiting", os.getpid())
+    print("idling", os.getpid())
     while not os.path.exists("go"):
         time.sleep(0.02)
 
@@ -74,14 +74,27 @@ def stand_ins(worker):
     return [int(pid) for file in files for pid in file.read_text().split()]
 
 
+def has_idle_stand_in(worker):
+    """Whether it has imported the client, which on a busy host takes as long as these leases."""
+    directories = [Path(f"/proc/{pid}") for pid in stand_ins(worker)]
+    return any(
+        "msgspec" in (each / "maps").read_text() and ") S " in (each / "stat").read_text()
+        for each in directories
+    )
+
+
 async def test_a_call_of_three_leases_runs_once_in_each_kind_of_worker(tmp_path, shared_cluster):
     async def solve(name, options, before=()):
         (directory := tmp_path / f"gil-{name}").mkdir()
         async with open_project(directory, shared_cluster.urls) as project:
             project.write(TASKS)
             worker = await project.run(f"{WORKER} {options}", before)
+            pids = await worker.ready(2 if options else 1)
+            async with asyncio.timeout(60):
+                while not all(map(has_idle_stand_in, pids)):  # noqa: ASYNC110 (it tells nobody)
+                    await asyncio.sleep(0.05)
             neighbour = await project.call("neighbour", attempts=2)
-            await worker.expect("waiting")
+            await worker.expect("idling")
             job = await project.call("solve", attempts=2)
             await worker.expect("solving")
             later = await project.call("fork")  # an open claim gets it, and it has one attempt
@@ -91,7 +104,7 @@ async def test_a_call_of_three_leases_runs_once_in_each_kind_of_worker(tmp_path,
             assert await project.result(later) == 7
             worker.process.terminate()
             assert await worker.exit_code() == 0
-            assert worker.output.count("solving") == worker.output.count("waiting") == 1
+            assert worker.output.count("solving") == worker.output.count("idling") == 1
             assert "could not run" not in worker.output
 
     async with asyncio.TaskGroup() as group:
@@ -172,7 +185,7 @@ async def test_a_call_that_never_returns_times_out(project, options):
 async def test_the_timeout_of_a_neighbour_does_not_end_the_call(project):
     worker = await project.run(f"{WORKER} --kill-grace 1s --max-jobs 100")
     neighbour = await project.call("neighbour", timeout_ms=2_500)
-    await worker.expect("waiting")
+    await worker.expect("idling")
     await project.result(await project.call("solve"))
     (project.directory / "go").touch()
     assert await outcomes(project, neighbour) == ["timed_out"]
