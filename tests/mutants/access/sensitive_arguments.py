@@ -167,8 +167,8 @@ RULES = (
         "node-stores-report-unmasked",
         "The node masks what a worker reports.",
         "cluster/api/encoding/masking.py::masked_report",
-        "if execution is None:",
-        "if True:",
+        "if call is None else",
+        "if True else",
         ["test_sensitive_argument_is_shown_only_where_it_was_asked_for"],
     ),
     Mutant(

@@ -18,7 +18,8 @@ def test_arguments_and_result_of_an_ordinary_job_are_not_converted():
 
     handler, calls = double.handling.function, []
     payload = {"task": "double", "args": {"n": 2}}
-    context = SimpleNamespace(payload=payload, delivery=SimpleNamespace(payload=payload))
+    delivery = SimpleNamespace(payload=payload, durable=None)
+    context = SimpleNamespace(payload=payload, delivery=delivery)
     assert handler(context) == 4  # resolves the return annotation
 
     def record(frame, event, _):

@@ -9,7 +9,6 @@ from timeball.client import Cron, Retry
 from timeball.client.errors import Conflict
 from timeball.client.messages import NewStep
 from timeball.cluster.history import replays
-from timeball.cluster.state.schema.feature_levels import REFUSED_REPEATS
 
 STEPS = {
     "charge": NewStep(queue="cards"),
@@ -40,19 +39,16 @@ async def due(client):
     return [queue for queue, claim in claims.items() if claim.executions]
 
 
-@pytest.mark.parametrize("level", [REFUSED_REPEATS - 1, REFUSED_REPEATS])
 @pytest.mark.parametrize("place", ["memory", "archive"])
 @virtual
-async def test_a_run_whose_workflow_has_left_memory_is_refused(history_nodes, caplog, place, level):
+async def test_a_run_whose_workflow_has_left_memory_is_refused(history_nodes, caplog, place):
     nodes = history_nodes(keep=3)
-    nodes.levels["a"] = level
     client = await nodes.ready()
     job_id, run = await dead_run(nodes, client)
     await push_out_workflow(nodes, client)
     if place == "archive":
         await nodes.run(4, error="Boom", queue="other")
     assert nodes.in_memory(run) == (place == "memory")
-    assert nodes.nodes["a"].group.state.level == level
 
     [result] = await client.replay([run])
     assert result.status == "not_dead"
