@@ -188,13 +188,14 @@ test-sqlalchemy: $(TOOLS) core-0
 	build/sqlalchemy/bin/python -m pytest $(PARALLEL) $(SQLALCHEMY_TESTS)
 
 # The manual's samples and the examples, under two settings of Python that change what programs do.
-# pytest's rewriting of assertions fails on its own imports if those are lazy.
 SAMPLE_TESTS := tests/project/test_samples.py tests/unit/client/agents/test_agents_guide.py \
 	tests/integration/examples tests/integration/directory/test_readme.py \
 	$(addprefix tests/integration/apps/test_,client_and_worker_guides.py django_example.py tutorial.py \
 	web_examples.py web_guide.py)
 test-python-flags: setup core-0
-	PYTHON_LAZY_IMPORTS=all PYTEST_ADDOPTS=--assert=plain $(PYTEST) $(BY_FILE) 3 $(SAMPLE_TESTS)
+	hook=$$(echo $(VENV)/lib/*/site-packages)/eager_libraries; trap 'rm -f $$hook.*' EXIT; \
+		cp tests/support/eager_libraries.py $$hook.py && echo eager_libraries:install > $$hook.start \
+		&& PYTHON_LAZY_IMPORTS=all $(PYTEST) $(BY_FILE) 3 $(SAMPLE_TESTS)
 	PYTHON_THREAD_INHERIT_CONTEXT=1 $(PYTEST) $(BY_FILE) 3 $(SAMPLE_TESTS)
 
 # What runs on Windows, from a wheel and under Wine. It takes 3 GB in build/wine. Run it on an idle
