@@ -20,6 +20,7 @@ A race may have any winner, but the same one in every replay.
 No message may be lost or repeated, and no time limit may end late.
 A third of the worlds call `patched` before each step, and another third from their second run on.
 Half of the programs write to a stream, which must end with each item of the plain run once.
+Most programs with a failing step take its classes from modules that each run imports lazily anew.
 
 Hundreds of executions run at once in one cluster, so that its requests are large batches.
 `make fuzz` runs 5,000 different programs, and other runs a few. TIMEBALL_REPLAY_SEED sets the first
@@ -36,7 +37,7 @@ import re
 import zlib
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from contextvars import Context
 from datetime import timedelta
 from functools import partial
@@ -46,6 +47,7 @@ from typing import NamedTuple
 import pytest
 from hypothesis import settings
 
+from support.tasks.lazy_classes import LazyInterpreter, lazy_modules
 from support.tasks.replay_programs import (
     STORED_LIMIT,
     STREAM,
@@ -370,7 +372,8 @@ async def echo(world: int) -> None:
 async def interpret(number: int) -> dict[str, object]:
     world, run = WORLDS[number], current_execution()
     world.begin_run(run)
-    interpreter = Interpreter(run, world)
+    is_lazy = world.seed % 5 < 3 and any(x.kind == "error" for x in world.program.walk())
+    interpreter = LazyInterpreter(run, world, number) if is_lazy else Interpreter(run, world)
     await interpreter.perform(world.program)
     world.point("end")
     await asyncio.sleep(0)  # a crash takes effect here
@@ -507,7 +510,9 @@ async def problems_of_programs(seeds: Sequence[int]) -> list[str]:
         return InterruptedWorld(Case(seed, program, expected))
 
     WORLDS.clear()
-    async with VirtualCluster(patience_s=300) as cluster:
+    async with AsyncExitStack() as stack:
+        stack.enter_context(lazy_modules())
+        cluster = await stack.enter_async_context(VirtualCluster(patience_s=300))
         straight = await asyncio.gather(*map(straight_world, seeds))
         found = await problems_of_worlds(cluster, straight)
         interrupted = [
