@@ -92,6 +92,8 @@ class DurableChecker:
         """When the clocks of all nodes moved log time far ahead, which ends waits early."""
         self.parents: dict[str, str] = {}
         """The parent of each child that a checkpoint has named."""
+        self.purged: set[str] = set()
+        """The executions whose purge a director has asked for."""
         self.begun: set[str] = set()
         self.cleaned_up: set[str] = set()
         """The executions that were delivered at all, and for a clean-up."""
@@ -194,6 +196,8 @@ class DurableChecker:
                 if child not in expected and unconfirmed.get(parent):
                     unconfirmed[parent] -= 1
                     continue
+                if child in self.purged and self.around.history.records[child].facts is None:
+                    continue  # it was a dead letter, which a purge deletes
                 problem = "is missing" if child not in found else "was not requested"
                 self.around.violated(f"child_once: {child} with the parent {parent} {problem}")
             self.counts["children"] += len(self.parents)

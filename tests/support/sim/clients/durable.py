@@ -100,6 +100,7 @@ class Director(DurableClient):
                 await self._cancel_orphans()
                 if self._holds_key:  # as a dead letter, it would stop the other directors
                     body = messages.Purge([self._run.execution_id])
+                    self.checker.purged.add(self._run.execution_id)
                     await self.insist("POST", "/v1/dead/purge", messages.PurgeAnswers, body)
         self.ended.set()
 
