@@ -26,6 +26,7 @@ from timeball.cluster.state.schema.definitions import (
     Batch,
     Debounce,
     Every,
+    KeyRule,
     NewJob,
     Options,
     Reaction,
@@ -53,6 +54,7 @@ from timeball.cluster.state.schema.operations import (
     ConfigureQueue,
     ConfirmBackup,
     CreateApiKey,
+    CreateJobs,
     DeclareLimit,
     DeclareQueue,
     DeclareTask,
@@ -110,7 +112,7 @@ NOT_IN_SNAPSHOTS = fields(
     Store="dump policies _options touched reconfigured instructed ended_workflows events"
     " _timetables no_longer_finished"
     " roster_changes declaration_changes"
-    " deleted_runs scope _next_job _next_token _next_occurrence",
+    " deleted_runs scope full_in_archive _next_job _next_token _next_occurrence",
     Workflows="views stopping ended_runs _oldest",
     QueueCounts="leased_by_key leased_to_workflows idle key_size",
     RecurringJobs="_bounds defined changes",
@@ -121,7 +123,8 @@ NOT_IN_SNAPSHOTS = fields(
     NamedLimits="changed _checks _epoch _rules",
     KeyState="epoch",
     Recurrence="after_end",
-    Receipt="_numbers",
+    Receipt="_numbers queue",
+    RememberedClaim="queue",
     EndedSchedules="_ownerless",
     _Line="newest",  # one that has been leased counts as none
 )
@@ -264,7 +267,19 @@ def sample_states():
     busy.apply(SetTenantPaused("acme", True))
     busy.apply(Audited("app", "signIn", note=AuditNote(note.retention)))
     others = [durable_state(), limited_state(), requests_state(), copies_state(), erased_state()]
+    others.append(shares_state())
     return [*machines, driver.machine, busy.machine, dead_holder_state(), *others, restored_state()]
+
+
+def shares_state():
+    """Request ids and merged keys, which count for their queues."""
+    driver = Driver()
+    options = Options(debounce=Debounce(b"digest", 10))
+    for number, rule in enumerate([None, None, KeyRule(window_ms=60_000)]):
+        name = f"key {number}"
+        job = NewJob("q", b"\xc0", idempotency_key=name, key_rule=rule, options=options)
+        driver.apply(CreateJobs(name, [job]))
+    return driver.machine
 
 
 def restored_state():
