@@ -160,7 +160,7 @@ def refusal_of_all(
 def refusal_for_leftovers(store: Store, queue: str) -> ChangeStatus | None:
     """Return why a queue takes no new job because of what its earlier ones have left behind.
 
-    That is its part of the archive, its recent request ids, and the dead letters that no archive
+    That is its part of the archive, its recent request ids, and the failures that no archive
     takes. A quota covers none of them, so they have a share in any case. Replays are no new jobs.
     """
     if len(store.full_in_archive) and queue in store.full_in_archive:
@@ -170,12 +170,30 @@ def refusal_for_leftovers(store: Store, queue: str) -> ChangeStatus | None:
         return None
     # Any busy queue has the part that retention leaves, and is not the cause of a shortage by that.
     size = max(store.requests.size_by_queue.get(queue, 0) - memory.limit // REQUESTS_PART, 0)
-    counts = store.queues.get(queue)
-    if counts is not None and counts.dead_size and keeps_all_dead(store):
-        size += counts.dead_size + counts.size  # its unfinished jobs may die too
+    if failures := _kept_failure_bytes(store, queue):
+        # Its unfinished jobs may die too.
+        size += failures + memory.of_queue(queue, store.queues.get(queue)).size
     if size and _exceeds_share(size, memory.free, _LEFTOVERS_SHARE_PCT):
         return ChangeStatus.OVER_MEMORY_SHARE
     return None
+
+
+def is_full_of_failures(store: Store, queue: str) -> bool:
+    """Return whether the failures that no archive takes have alone used up a queue's share."""
+    memory = store.memory
+    if memory.used <= memory.pressure_limit or store.level < feature_levels.QUEUE_SHARES:
+        return False
+    size = _kept_failure_bytes(store, queue)
+    return size > 0 and _exceeds_share(size, memory.free, _LEFTOVERS_SHARE_PCT)
+
+
+def _kept_failure_bytes(store: Store, queue: str) -> int:
+    """Return the size of a queue's dead letters and failed workflows, if they must stay."""
+    if not keeps_all_dead(store):
+        return 0
+    counts = store.queues.get(queue)
+    dead = 0 if counts is None else counts.dead_size
+    return dead + store.workflows.failed.bytes_by_queue.get(queue, 0)
 
 
 def has_room_for_key(store: Store, queue: str, name: KeyName, is_follow_up: bool = False) -> bool:

@@ -140,7 +140,9 @@ def _advance(store: Store, item: _Step) -> AdvanceResult:
     else:
         for execution in came_due:
             apply_overlap_rule(store, execution)
-    if len(recurrence.live) > 2:  # more than the one that is due, and the next
+    if recurrence.failures and budget.is_full_of_failures(store, job.queue):
+        _skip_failing(store, recurrence, came_due)
+    elif len(recurrence.live) > 2:  # more than the one that is due, and the next
         _skip_if_full(store, recurrence, came_due)
     store.touched.append(job)
     if item.ended:
@@ -183,6 +185,16 @@ def _use_skips(recurrence: Recurrence, item: _Step) -> None:
 
 def _skipped_on_request(nominal_ms: int) -> OccurrenceOutcome:
     return OccurrenceOutcome(nominal_ms, nominal_ms, 1, OutcomeKind.SKIPPED, REQUESTED)
+
+
+def _skip_failing(store: Store, recurrence: Recurrence, came_due: list[Execution]) -> None:
+    """Stop a schedule that keeps failing from filling the cluster with dead letters."""
+    # The planned run is skipped now, because a waiting worker gets it before the next step.
+    planned = recurrence.live.get(recurrence.planned_ms)
+    for execution in came_due if planned is None else [*came_due, planned]:
+        is_new = execution.state is _SCHEDULED and not execution.token
+        if is_new and origin_of(execution) is Origin.TIMETABLE:
+            skip_occurrence(store, execution, OutcomeKind.SKIPPED, QUEUE_FULL)
 
 
 def _skip_if_full(store: Store, recurrence: Recurrence, came_due: list[Execution]) -> None:

@@ -50,18 +50,27 @@ class EndedWorkflows:
         self.by_id: OrderedDict[int, Workflow] = OrderedDict()
         self.size = 0
         self.memory_bytes = 0
+        self.bytes_by_queue: dict[str, int] = {}
+        """The parts of `memory_bytes`, by the queues of the steps."""
 
     def add(self, workflow: Workflow) -> None:
         """Add the workflow that ended last."""
         self.by_id[workflow.id] = workflow
         self.size += workflow.size
         self.memory_bytes += workflow.memory_bytes
+        self._count_by_queue(workflow, 1)
 
     def remove(self, workflow: Workflow) -> None:
         """Remove a workflow, which must be present."""
         del self.by_id[workflow.id]
         self.size -= workflow.size
         self.memory_bytes -= workflow.memory_bytes
+        self._count_by_queue(workflow, -1)
+
+    def _count_by_queue(self, workflow: Workflow, one: int) -> None:
+        for queue, usage in workflow.usage.items():
+            if usage.size:
+                add_count(self.bytes_by_queue, queue, one * usage.size)
 
 
 class Workflows:
