@@ -57,6 +57,7 @@ class TimeballError(Exception):
         reason: "inbox_full" for a `Conflict` that ends when the recipient reads. For `Overloaded`,
             "queue_full" if the queue's unfinished jobs take its room, or "queue_leftovers" if what
             its earlier jobs have left does, such as idempotency keys. Usually empty.
+        queue: With one of these two reasons, the full queue, if it is one.
         outcome: "not_applied" if the request certainly had no effect, "unknown" if it may have.
         jobs: If the cluster has refused jobs of `enqueue_many` or `create_many`, one handle for
             each call. The jobs exist, except those with the status "refused". For
@@ -68,6 +69,7 @@ class TimeballError(Exception):
     title: ClassVar[str] = "Internal server error"
     outcome: ClassVar[WriteOutcome] = ""
     jobs: Sequence[Any] = ()
+    queue = ""
 
     def __init__(
         self,
@@ -110,6 +112,7 @@ class TimeballError(Exception):
             job_id=self.job_id,
             replaced_by=self.replaced_by,
             reason=self.reason,
+            queue=self.queue,
         )
 
 
@@ -356,6 +359,7 @@ def from_problem(problem: Problem) -> TimeballError:
     )
     error.replaced_by = problem.replaced_by
     error.reason = problem.reason
+    error.queue = problem.queue
     if isinstance(error, EventsGone):
         error.oldest_index = problem.oldest_index
     return error

@@ -372,6 +372,11 @@ class FairQueue[T: Hashable]:
         """Return the earliest due time in one of the groups that `by_needs` has returned."""
         return self._needs[requires][task].by_due.first().due_ms
 
+    def oldest_items(self) -> list[T]:
+        """Return the item that was due first in each of the groups of `by_needs`."""
+        groups = [needs for by_task in self._needs.values() for needs in by_task.values()]
+        return [needs.by_due.first().value for needs in groups]
+
     def take_arrivals(self) -> list[SortedTags]:
         """Return the sets of tags in which a task got its first item since the last call."""
         arrivals = list(self._arrivals)

@@ -20,6 +20,14 @@ from timeball.client.transport.scopes import loop_and_thread
 
 WORKER_LOOP: ContextVar[object] = ContextVar("timeball_worker_loop", default=None)
 """In a worker and its handlers, the worker's `loop_and_thread`."""
+HOLDS_WORKER_LOOP: ContextVar[bool] = ContextVar("timeball_holds_worker_loop", default=False)
+"""Whether another loop makes the current call, and the worker's loop is blocked until it ends."""
+
+
+def is_in_worker_loop() -> bool:
+    """Return whether this thread is running the event loop of the caller's worker."""
+    here = loop_and_thread()
+    return here is not None and here == WORKER_LOOP.get()
 
 
 def check_wait(

@@ -9,7 +9,7 @@ making it again. The creates opt out of one deadline for the whole method (`one_
 middleware and any number of batches take their own time.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from functools import partial
 from itertools import count, repeat
 from random import Random, SystemRandom
@@ -18,7 +18,7 @@ from typing import Any, Unpack
 import msgspec
 
 from timeball.client import messages
-from timeball.client.api import call_deadline, facts
+from timeball.client.api import facts
 from timeball.client.api.api_keys import ApiKeyCalls
 from timeball.client.api.audit import AuditCalls
 from timeball.client.api.backup import BackupCalls
@@ -48,7 +48,8 @@ from timeball.client.api.notifications import NotificationCalls
 from timeball.client.api.queues import QueueCalls
 from timeball.client.api.refused_jobs import raise_if_refused
 from timeball.client.api.rescheduling import RescheduleCalls
-from timeball.client.api.room_waits import keeps_waiting
+from timeball.client.api.room_waits import can_wait, lacks_room, send_for_job
+from timeball.client.api.task_waits import requesting_job
 from timeball.client.api.tasks import TaskCalls
 from timeball.client.api.tenants import TenantCalls
 from timeball.client.api.versions import VersionCalls
@@ -64,7 +65,7 @@ from timeball.client.transport.breaker import Breaker
 from timeball.client.transport.call_state import SeenIndex
 from timeball.client.transport.encoding import encode_batches, encode_request
 from timeball.client.transport.failover import Backoff, Nodes
-from timeball.client.transport.flow import HttpCall, Policy, Repeat, Secret
+from timeball.client.transport.flow import HttpCall, Policy, Repeat, Secret, TrafficClass
 from timeball.client.transport.guards import Route
 from timeball.client.transport.http import AsyncTransport, SyncTransport
 from timeball.client.transport.outage import remedy
@@ -280,18 +281,18 @@ class Client(
         ids = _ids_from(request_id) if is_derived else repeat(request_id)
         return await chain(self._middleware, lambda job: self._create_one(next(ids), job))(job)
 
-    async def _create_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:
-        while True:
-            try:
-                return await self._send_one(request_id, job)
-            except Overloaded as refusal:
-                if not keeps_waiting(refusal, job.queue):
-                    raise
-                pause_ms = refusal.retry_after_ms
-            await self._pause(pause_ms)
-            call_deadline.renew()
+    def _call[T](
+        self, call: HttpCall[T], timeout_ms: Duration | None = None
+    ) -> Coroutine[Any, Any, T]:
+        # The wait encloses the upload of large values, which the store keeps only for a while.
+        job = requesting_job() if call.writes and call.traffic is TrafficClass.CALLS else None
+        if job is None:
+            return super()._call(call, timeout_ms)
+        if not call.request_id and call.repeat is not Repeat.ALWAYS_SAFE:
+            call = call._replace(request_id=self.new_request_id())
+        return send_for_job(self, job, call, partial(super()._call, timeout_ms=timeout_ms))
 
-    async def _send_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:
+    async def _create_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:
         """Send one job, alone or in a request that it shares with concurrent calls."""
         if request_id is not None and self.drops_request_ids and job.idempotency_key is None:
             job = msgspec.structs.replace(job, idempotency_key=f"request:{request_id}")
@@ -348,9 +349,13 @@ class Client(
     ) -> list[messages.JobCreated]:
         results: list[messages.JobCreated] = []
         # `ignoring_headers` changes only jobs with an idempotency key, as in `_create_one`.
-        for batch, _ in encode_batches(list(map(ignoring_headers, jobs))):
+        jobs = list(map(ignoring_headers, jobs))
+        waits = requesting_job() is not None
+        for batch, size in encode_batches(jobs):
             try:
                 results.extend(await self._create_batch(batch, next(ids)))
+                if waits:
+                    waits = await self._resend_refused(jobs, results, len(results) - size, ids)
             except TimeballError as error:
                 if results:  # a caller that repeats the whole list would create those twice
                     error.add_note(
@@ -362,6 +367,32 @@ class Client(
             if created.queue_lacks:
                 self._warn_of(job.queue, created.queue_lacks)
         return results
+
+    async def _resend_refused(
+        self,
+        jobs: Sequence[NewJob],
+        results: list[messages.JobCreated],
+        start: int,
+        ids: Iterator[str | None],
+    ) -> bool:
+        """Send each job that has found no room alone, which waits. Return False if that ends."""
+        for place in range(start, len(results)):
+            if not lacks_room(results[place].problem):
+                continue
+            if not can_wait(self, requesting_job()):
+                return False
+            body = encode_request(jobs[place])
+            try:
+                created = await self._create("/v1/jobs", messages.JobCreated, body, next(ids))
+            except Overloaded:
+                return False
+            except TimeballError as error:
+                if error.http_status >= 500:  # an outage, which is no result of this job
+                    del results[place:]
+                    raise
+                created = messages.JobCreated("refused", problem=error.problem())
+            results[place] = created
+        return True
 
     async def _create_batch(
         self, jobs: msgspec.Raw, request_id: str | None

@@ -17,6 +17,7 @@ from functools import partial
 from typing import Any, Literal, NamedTuple
 
 from timeball.client.api.base import Forwarder
+from timeball.client.api.blocking_waits import HOLDS_WORKER_LOOP, is_in_worker_loop
 from timeball.client.api.client import Client
 from timeball.client.api.facts import LOGGED, items_through_log, through_log
 from timeball.client.api.sync_client import SyncClient
@@ -92,7 +93,9 @@ class ProxyTarget:
                 "context.sync_client would block the worker's event loop: in an async handler, "
                 "use context.client and await the call"
             )
-        return result_of(self.start(request), may_cancel=True)
+        with ContextValue(HOLDS_WORKER_LOOP, is_in_worker_loop()):
+            started = self.start(request)
+        return result_of(started, may_cancel=True)
 
     async def _perform(self, request: Request) -> Any:
         action, target, args, kwargs = request

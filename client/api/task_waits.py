@@ -14,11 +14,16 @@ WAITER: ContextVar[Any] = ContextVar("timeball_waiter", default=None)
 """The execution for which a worker makes a call that comes from a pool's thread or a process."""
 
 
+def requesting_job() -> Any:
+    """Return the execution for which the current call is made, or None."""
+    return calling_execution() or WAITER.get()
+
+
 async def as_wait_of_task[T](
     client: Any, target: WaitTarget, wait_ms: int | None, wait: Callable[[], Awaitable[T]]
 ) -> T:
     """Return what `wait` returns. In a task, raises `Conflict` if that could never happen."""
-    context = calling_execution() or WAITER.get()
+    context = requesting_job()
     # A test's inline worker and a task's process have no target.
     worker = getattr(getattr(context, "worker_access", None), "target", None)
     if (

@@ -35,7 +35,6 @@ from typing import Any
 import msgspec
 
 from timeball.client.api.proxy import ProxyTarget
-from timeball.client.api.room_waits import PROXIED_FOR
 from timeball.client.handlers import process_tree
 from timeball.client.handlers.batches import for_process
 from timeball.client.handlers.context import (
@@ -54,7 +53,6 @@ from timeball.client.handlers.process_main import Finished, Imported, Interrupt,
 from timeball.client.messages import Suspension
 from timeball.client.runtime.script_names import variables_of
 from timeball.client.transport import guards
-from timeball.client.transport.scopes import ContextValue
 from timeball.client.workflows.follow_ups import FollowUps
 
 if sys.platform == "win32" or getattr(sys, "frozen", False):
@@ -301,8 +299,7 @@ class _Process:
             with context.on_interrupt(partial(self._interrupt, context, loop)):
                 while not isinstance(message := self._receive(), Finished):
                     if isinstance(message, ClientCall):
-                        with ContextValue(PROXIED_FOR, context):
-                            calls.start(message)
+                        calls.start(message)
                     elif isinstance(message, Imported):
                         self._imported.add(delivery.task)
                         importing.close()

@@ -146,6 +146,8 @@ class Problem(Answer, frozen=True, omit_defaults=True, kw_only=True):
     """The id of the execution that runs in place of one that was withdrawn."""
     reason: str = ""
     """Tells apart some errors of one `type`, such as "inbox_full"."""
+    queue: str = ""
+    """The queue that has no room, if it is one."""
     # From these three, a caller decides whether to keep waiting for room (`tasks/full_queues.py`).
     ended_jobs: int = 0
     """For a job of a batch that found no room: a count that changes whenever a one-time job of the

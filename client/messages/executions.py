@@ -353,12 +353,14 @@ class Statistics(Answer, frozen=True, kw_only=True):
     """Input that was accepted but probably does not mean what was intended."""
 
 
-class WaitTarget(Request, frozen=True):
+class WaitTarget(Request, frozen=True, omit_defaults=True):
     """The end of an execution or a workflow, or with `message_id` an execution's reply."""
 
     execution_id: str = ""
     message_id: str | None = None
     workflow_id: str = ""
+    room_in: str = ""
+    """Only for a `WaitWatch`: instead of those, room in this queue."""
 
 
 class WaitCheck(Request, frozen=True):

@@ -150,6 +150,12 @@ class TaskWaits:
         return due
 
 
+def making_room(state: StateMachine, due: Iterable[Execution]) -> list[Execution]:
+    """Return those of a full queue's due executions that a task which waits for room awaits."""
+    # The task has not asked for any of them, so it lends its key to none.
+    return [one for one in due if not _lacks_key(state, one)]
+
+
 def _key_of(execution: Execution) -> tuple[str, str]:
     return execution.job.queue, execution.job.options.concurrency_key
 

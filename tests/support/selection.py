@@ -36,6 +36,11 @@ def _of_client(*prefixes):
     return [f"unit/client/{prefix}" for prefix in prefixes]
 
 
+_SHARES = (
+    "unit/cluster/archive/test_shared_resources.py"
+    "::test_only_the_queue_that_uses_up_a_resource_is_refused"
+)
+
 TIERS = {
     # These need only the extra `test`, and no program but Python and make.
     "quick": (
@@ -70,6 +75,8 @@ TIERS = {
         *_in("unit/cluster/api/auth", "auth_every_endpoint sensitive_every_endpoint"),
         *_in("unit/cluster/api/endpoints", "http_numbers"),
         *_in("unit/cluster/archive", "archive_retention archive_search state_archived_letters"),
+        *_in("unit/cluster/archive", "shared_resources"),
+        *(f"{_SHARES}[{row}]" for row in ("memory", "keys", "dead letters in the archive")),
         *_in("unit/cluster/state", "transitions"),
         *_in("simulation", "simulation_loop simulation_stalled_follower limit_ledger"),
         "simulation/test_simulation_liveness.py::test_jobs_finish",
@@ -80,6 +87,7 @@ TIERS = {
         *_in("integration/client", "client_conformance client_live client_secure durable_cancel"),
         *_in("integration/client", "fencing_postgres store_commands"),
         *_of("integration/client/test_stopped_workers.py", "processes_of_an_attempt"),
+        *_of("integration/client/test_room_waits_live.py", "a_blocking_enqueue"),
         *_of("integration/client/test_held_gil.py", "a_call_of_three_leases"),
         *_of("integration/client/test_worker_surroundings.py", "no_job_of a_segmentation app_run"),
         "integration/client/test_keys_apart.py::test_jobs_of_one_key_never_overlap",
@@ -124,6 +132,11 @@ TIERS = {
         *_of("raft/test_raft_scenarios.py", "every_set_of_one_way_cuts damage_to_any_file"),
         "integration/deployment/test_checklist.py::test_an_outage_of_all_nodes",
         "compatibility/golden/test_golden.py::test_tracked_state_size",
+        _SHARES,
+        *_of(
+            "unit/cluster/archive/test_shared_resources.py",
+            "a_running_job_waits_for_room_in_another_queue[keys]",
+        ),
         *_of("compatibility/live_data/test_generated_tasks.py", "1000_ 300_"),
         "unit/client/agents/test_deploys.py::test_an_incompatible_deploy_fails_until",
         "unit/client/agents/test_langgraph.py::test_200_turns",

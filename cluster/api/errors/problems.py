@@ -38,9 +38,11 @@ FULL_RETRY_MS = 1_000
 """The retry delay when a limit of the cluster is reached."""
 
 
-def cluster_full(detail: str, reason: str = "") -> Overloaded:
+def cluster_full(detail: str, reason: str = "", queue: str = "") -> Overloaded:
     """Return the 429 error for a request that hit a limit of the cluster and had no effect."""
-    return Overloaded(detail, status=429, retry_after_ms=FULL_RETRY_MS, reason=reason)
+    error = Overloaded(detail, status=429, retry_after_ms=FULL_RETRY_MS, reason=reason)
+    error.queue = queue
+    return error
 
 
 def as_timeball_error(error: Exception, *, leader_url: str = "") -> TimeballError:

@@ -306,6 +306,17 @@ class ReadyWork:
         ready = self._queues.get(queue)
         return 0 if ready is None else len(ready)
 
+    def examples(self, queue: str) -> list[Execution]:
+        """Return the first due execution of each task, and of each named limit that holds some."""
+        ready = self._queues.get(queue)
+        found = [] if ready is None else ready.oldest_items()
+        lanes = self.lanes.get(queue)
+        if lanes is not None:
+            for waiting in lanes.waiting.values():
+                if waiting and (head := next(iter(waiting)).head) is not None:
+                    found.append(head.execution)
+        return found
+
     def oldest_due_ms(self, queue: str) -> int | None:
         """Return the earliest due time of the waiting executions, or None if there are none."""
         ready = self._queues.get(queue)

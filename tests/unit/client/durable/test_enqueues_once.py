@@ -103,7 +103,9 @@ async def test_a_lost_enqueue_makes_one_job_if_the_next_attempt_ends_before_it(t
 
 
 @pytest.mark.parametrize("waits", [0, 1])
-async def test_a_retry_sends_the_rest_of_a_refused_batch_also_after_a_crash(waits):
+async def test_a_retry_sends_the_rest_of_a_refused_batch_also_after_a_crash(waits, monkeypatch):
+    # The task gets the refusal, as where it cannot wait for room.
+    monkeypatch.setattr("timeball.client.api.client.can_wait", lambda *_: False)
     post = task(mail.function, name="mail", queue="post")
     outside = contextvars.copy_context()
     leases = []

@@ -71,6 +71,12 @@ async def cluster():
         yield started
 
 
+@pytest.fixture
+def without_room_waits(monkeypatch):
+    """A task gets a batch's refusals, as from a node of the previous release."""
+    monkeypatch.setattr("timeball.client.api.client.lacks_room", lambda _: False)
+
+
 async def test_default_raises_at_once_with_every_handle(cluster):
     with pytest.raises(Overloaded, match="3 of the 5 jobs exist") as caught:
         await load.aenqueue_many(rows(5))
@@ -170,6 +176,7 @@ async def test_wait_ends_although_a_schedule_of_the_queue_is_always_running(clus
             await load.with_options(delay=DAY).aenqueue_many([(1,)] * 5, when_full="wait")
 
 
+@pytest.mark.usefixtures("without_room_waits")
 @pytest.mark.parametrize(("slots", "outcome"), [(2, "gave up"), (3, "sent")])
 async def test_jobs_that_fill_their_own_queue_wait_unless_they_take_all_its_slots(slots, outcome):
     async def fan_out() -> str:
@@ -225,6 +232,7 @@ async def test_middleware_without_a_batch_form_sees_each_job_of_a_batch(cluster)
     assert [job.status for job in caught.value.jobs] == ["created"] * 3 + ["refused"] * 2
 
 
+@pytest.mark.usefixtures("without_room_waits")
 async def test_replay_gets_the_jobs_that_a_refused_call_has_created(cluster):
     @task(queue="parents")
     async def fan_out() -> list[str]:
@@ -255,6 +263,7 @@ async def test_replay_of_a_durable_task_repeats_no_job(cluster, task):
     assert sorted(loaded) == list(range(10))
 
 
+@pytest.mark.usefixtures("without_room_waits")
 async def test_replay_gives_up_the_jobs_that_its_task_had_given_up(cluster):
     await cluster.client().update_queue("rows", state="paused")
     job = await load_all.aenqueue()
@@ -265,6 +274,7 @@ async def test_replay_gives_up_the_jobs_that_its_task_had_given_up(cluster):
     assert sorted(loaded) == [0, 1, 2]
 
 
+@pytest.mark.usefixtures("without_room_waits")
 async def test_replay_does_not_wait_for_room_again(cluster):
     job = await load_all.aenqueue(seconds=20)
     await cluster.advance(minutes=5)

@@ -16,20 +16,18 @@ from support.raft_harness import virtual
 from support.tasks import enqueuing
 from timeball.client import (
     After,
-    Client,
     Every,
     NewJob,
     NewStep,
     Overloaded,
     RateLimit,
     Retry,
-    TaskFailed,
     Worker,
     current_execution,
     task,
 )
+from timeball.client.api.base import BaseClient
 from timeball.client.api.refused_jobs import with_refusals
-from timeball.client.api.room_waits import requesting_job
 from timeball.client.errors import QUEUE_LEFTOVERS, from_problem
 from timeball.client.messages import Idempotency, LimitUse, OutboxRow
 from timeball.client.testing import VirtualCluster
@@ -409,43 +407,67 @@ async def test_a_running_job_waits_for_room_in_another_queue(history_nodes, name
         await job.result(wait_ms=60_000)
 
 
-@virtual
-async def test_a_running_job_does_not_wait_for_the_jobs_that_need_its_slot(history_nodes):
-    nodes = await start(history_nodes, RESOURCES["memory"])
-    client = nodes.client()
-    await client.update_queue("caller", max_bytes=2_000)
-    async with Worker(client, tasks=[enqueue_into]):
-        job = await enqueue_into.submit(client, "caller")
-        with pytest.raises(TaskFailed, match="has reached its quota"):
-            await job.result(wait_ms=60_000)
-
-
-@virtual
-async def test_a_running_job_waits_for_a_queue_full_of_jobs_only_on_its_last_attempt(history_nodes):
-    nodes = await start(history_nodes, RESOURCES["memory"])
-    client = nodes.client()
-    await client.update_queue("flood", max_bytes=1)
-    async with Worker(client, tasks=[enqueue_into]):
-        job = await enqueue_into.with_options(retry=Retry(2)).submit(client, "flood")
-        await asyncio.sleep(300)
-        execution = await client.execution(job.execution_id)
-        assert (execution.state, len(execution.attempts)) == ("running", 2)
-        await client.update_queue("flood", max_bytes=None)
-        await job.result(wait_ms=60_000)
-
-
 @pytest.mark.parametrize("caller", [enqueuing.in_thread, enqueuing.in_process])
 async def test_a_plain_task_waits_for_room_in_its_thread_or_process(caller, monkeypatch):
     """A refusal is injected, because virtual time does not pass while a plain task runs."""
-    send, jobs = Client._send_one, []
+    send, creates = BaseClient._call, []
 
-    async def refuse_once(client, request_id, job):
-        jobs.append((job.queue, requesting_job() is not None))
-        if len(jobs) == 2:
-            raise Overloaded(reason=QUEUE_LEFTOVERS)
-        return await send(client, request_id, job)
+    async def refuse_twice(client, call, timeout_ms=None):
+        if call.path == "/v1/jobs":
+            creates.append(call.prefer)
+            if len(creates) in (2, 3):
+                raise Overloaded(reason=QUEUE_LEFTOVERS)
+        return await send(client, call, timeout_ms)
 
-    monkeypatch.setattr(Client, "_send_one", refuse_once)
+    monkeypatch.setattr(BaseClient, "_call", refuse_twice)
     async with VirtualCluster(patience_s=120) as cluster, Worker(cluster.client(), tasks=[caller]):
         await (await caller.submit(cluster.client())).result()
-    assert jobs == [("default", False), ("full", True), ("full", True)]
+    assert creates == ["", *["caller=job"] * 3]
+
+
+async def room_of_other_queue(nodes):
+    """Return how many jobs of 2 KB another queue can still take."""
+    jobs = [NewJob(queue="plain", payload="x" * 2_000)] * 100
+    results = await with_refusals(nodes.client().create_many(jobs))
+    return sum(job.status == "created" for job in results)
+
+
+@virtual
+async def test_failed_workflows_that_no_archive_takes_leave_room_for_others(history_nodes):
+    nodes = await start(history_nodes, RESOURCES["dead letters in memory"])
+    client = nodes.client(timeout_ms=500)
+    later = NewStep(queue="flood", payload="x" * 30_000, after=["first"])
+    steps = {"first": NewStep(queue="flood", retry=Retry(1)), "later": later}
+
+    async def fail_workflows():
+        for _ in range(100):
+            await client.create_workflow(steps)
+            await nodes.finish(queue="flood", error="Boom")
+
+    with pytest.raises(Overloaded, match=f"{MEMORY}.*erase failed workflows"):
+        await fail_workflows()
+    assert await room_of_other_queue(nodes) > 30
+
+
+@virtual
+async def test_a_failing_schedule_without_an_archive_leaves_room_for_others(history_nodes):
+    nodes = await start(history_nodes, RESOURCES["dead letters in memory"])
+    client = nodes.client()
+    died = []
+
+    @task(queue="flood", retry=Retry(1))
+    async def fail(text: str) -> None:
+        died.append(current_execution().execution_id)
+        raise ValueError("x" * 2_000)
+
+    await fail.with_options(schedule=Every(SECOND)).submit(client, "x" * 15_000)
+    async with Worker(client, tasks=[fail]):
+        await asyncio.sleep(150)
+    await nodes.compact()
+    await nodes.restart()
+    assert await room_of_other_queue(nodes) > 10
+    async with Worker(client, tasks=[fail]):
+        await client.purge(died)
+        died.clear()
+        await asyncio.sleep(5)
+    assert died
