@@ -102,7 +102,7 @@ class Directory:
         return data[:size]
 
     def keys(self, folder: str = "", after: str = "") -> list[str]:
-        if not self._root.parent.exists():
+        if not files.exists(self._root.parent):
             # An empty list would make every value look lost. An error makes the caller wait.
             raise OSError(f"the directory {self._root.parent} does not exist: mount or create it")
         root = self._root.stat()

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from timeball._system import production_problem, users
+from timeball._system import files, production_problem, users
 from timeball._system.processes import quote
 from timeball.client.runtime.directory_layout import BACKUPS, DATA, SETTINGS
 from timeball.cluster.backup.own_copies import GROWN_FROM
@@ -67,7 +67,7 @@ def grow(url: str, config: Path) -> None:
     try:
         # An interrupted command may have moved the data away, and not yet put the new in place.
         finish_replacement(directory / DATA)
-        if not (directory / DATA).exists():
+        if not files.exists(directory / DATA):
             raise Misconfigured(f"no program has stored jobs in {directory}; check the path")
         with without_node(directory, partial(click.echo, err=True)), holding_data(directory / DATA):
             kept = _move(directory, settings, target)
@@ -87,9 +87,9 @@ def _move(directory: Path, settings: Settings, target: Path) -> Path:
     metadata = _read_metadata(source)
     _check_cluster(settings, metadata)
     is_resumed = grown is not None and Path(grown.moved_to) == target
-    if grown is not None and not is_resumed and Path(grown.moved_to, FILE).exists():
+    if grown is not None and not is_resumed and files.exists(Path(grown.moved_to, FILE)):
         raise Misconfigured(f"the jobs of {directory} have already moved to {grown.moved_to}")
-    if is_resumed and (target / FILE).exists():
+    if is_resumed and files.exists(target / FILE):
         # The metadata is copied last, so the same disk id means that an earlier run has finished.
         # Any other belongs to a node that was started there meanwhile.
         if _read_metadata(target).incarnation != metadata.incarnation:
@@ -109,7 +109,7 @@ def _move(directory: Path, settings: Settings, target: Path) -> Path:
 
 
 def _read_metadata(data: Path) -> Metadata:
-    if not (data / FILE).exists():
+    if not files.exists(data / FILE):
         raise Misconfigured(f"{data} holds no jobs")
     return MetadataStore(RealDisk(), data).load("", DATA)
 

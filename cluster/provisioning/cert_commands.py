@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from timeball._system.files import exists
 from timeball.cluster.config import ConfigError, Settings, load_settings
 from timeball.cluster.provisioning.options import (
     extra_hosts,
@@ -81,7 +82,7 @@ def issue(config: Path, names: list[str], hosts: list[str], days: int, ca_key: P
     new files without a restart.
     """
     with _cluster(config, ca_key) as (settings, ca_file, key_file):
-        if not ca_file.exists():
+        if not exists(ca_file):
             raise CertificateError(f"{ca_file} does not exist; run `timeball cert add-ca` first")
         authority = Authority.load(ca_file, key_file)
         names = list(dict.fromkeys(names or [node.name for node in settings.nodes]))
@@ -114,14 +115,14 @@ def add_ca(config: Path, ca_key: Path | None) -> None:
     until `timeball cert prune-ca`. An existing CA key is kept with the extension .old.
     """
     with _cluster(config, ca_key) as (settings, ca_file, key_file):
-        trusted = pem.read_certificates(ca_file) if ca_file.exists() else []
+        trusted = pem.read_certificates(ca_file) if exists(ca_file) else []
         authority = Authority.create()
         # In this order, an interruption leaves the previous key usable.
         bundle = pem.certificates_pem([*trusted, authority.certificate])
         files = [(ca_file, bundle, pem.PUBLIC_MODE)]
-        if key_file.exists():
+        if exists(key_file):
             # A second rotation would overwrite the key of a CA that nodes may still depend on.
-            if _previous(key_file).exists():
+            if exists(_previous(key_file)):
                 raise CertificateError(
                     f"{_previous(key_file)} exists, so a rotation is in progress; finish it with "
                     "`timeball cert issue` and `timeball cert prune-ca`"

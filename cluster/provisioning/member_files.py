@@ -12,6 +12,7 @@ from typing import Any
 
 import click
 
+from timeball._system.files import exists
 from timeball.client.messages import Membership, MemberView
 from timeball.client.messages.validation import decode_text
 from timeball.cluster.config import ConfigError, Settings, load_settings
@@ -157,13 +158,13 @@ def _provide_certificate(
         problem = str(error)
     if problem is None and not renew:
         return
-    if problem is None and not key_file.exists():
+    if problem is None and not exists(key_file):
         warn(
             f"an earlier node {node} was removed, so the other nodes refuse "
             f"{files.cert_file} unless its validity began after that."
         )
         return
-    if not key_file.exists():
+    if not exists(key_file):
         raise CertificateError(
             f"node {node} needs a certificate ({problem}), but the CA's key {key_file} does not "
             "exist. Pass --ca-key, or have your own CA issue a certificate for "

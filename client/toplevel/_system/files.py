@@ -31,6 +31,15 @@ def is_of_file_manager(name: str) -> bool:
     return name.lower() in _FOLDER_NOTES or name.startswith("._")
 
 
+def exists(path: Path) -> bool:
+    """Return False only if nothing is there. `Path.exists` would also hide a `PermissionError`."""
+    try:
+        path.stat()
+    except FileNotFoundError, NotADirectoryError:
+        return False
+    return True
+
+
 def open_descriptor(path: str | Path, flags: int, mode: int = 0o600) -> int:
     """Like `os.open`, but a new file is private. It may be renamed or removed while it is open."""
     if sys.platform == "win32":

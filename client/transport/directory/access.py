@@ -35,11 +35,11 @@ def is_short_command() -> bool:
 
 def open_private(path: Path) -> int:
     """Open the lock of the directory, which may be new. Raises UnusableDirectory, OSError."""
-    if not path.exists() and not _only_existing:
+    if not files.exists(path) and not _only_existing:
         _create(path)
     if path.exists():
         _check_owner(path)
-    if _only_existing and not any((path / name).exists() for name in (DATA, START_LOCK)):
+    if _only_existing and not any(files.exists(path / name) for name in (DATA, START_LOCK)):
         raise UnusableDirectory("no program has stored jobs there; check the path")
     # The directory's node has no API keys, so these permissions are its only access control.
     _make_private(path)

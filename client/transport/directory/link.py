@@ -129,7 +129,7 @@ class DirectoryLink:
         if self._directory is None or not _is_at(self._directory, self.path):
             self.close()
             # A program that could never launch a node must not leave a new directory behind.
-            if not self.path.exists():
+            if not files.exists(self.path):
                 require_server()
             self._directory = open_private(self.path)
             self.opened_s = time.monotonic()
