@@ -34,6 +34,11 @@ _UPTIME_S = 1_000.0
 # Scripts and handlers that a test starts in another process import `support` too.
 _PATHS = (os.environ.get("PYTHONPATH"), str(TESTS), str(patient_nodes.DIRECTORY))
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, _PATHS))
+# Timeball uses nothing deprecated there either. A fork warns of the threads of any library.
+os.environ.setdefault(
+    "PYTHONWARNINGS",
+    r"error::DeprecationWarning:/timeball\..*/,ignore:This process:DeprecationWarning",
+)
 os.environ["TIMEBALL_DISPOSABLE_DATA"] = "1"  # the temporary directory may be in memory
 
 # A busy machine must not fail a property; pytest-timeout still ends a test that hangs.

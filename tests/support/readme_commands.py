@@ -15,6 +15,7 @@ from pathlib import Path
 
 from support.building import ROOT
 from support.directories import kill_all, until
+from support.samples import STRICT_WARNINGS
 from support.tasks.worker_programs import free_dev_port
 from timeball.cluster.dev.local_cluster import free_ports
 
@@ -48,7 +49,7 @@ class Reader:
         self.variables = {
             "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
             "HOME": str(home),
-            "PYTHONWARNINGS": "error::UserWarning",
+            "PYTHONWARNINGS": STRICT_WARNINGS,
         }
         self._started = []
 

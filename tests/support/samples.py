@@ -25,6 +25,9 @@ from unittest import mock
 BLOCK = re.compile(r"^( *)```(python|console)\n(.*?)^\1```$", re.DOTALL | re.MULTILINE)
 LABEL = re.compile(r"# ([\w/]+\.py)( \(continued\))?\n")
 COMMAND = re.compile(r"^\$ (python|pytest) (\S+\.py)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
+STRICT_WARNINGS = "error::UserWarning,error::DeprecationWarning,error::PendingDeprecationWarning"
+"""The `PYTHONWARNINGS` of samples. Timeball's warnings are of the first class, and Django's of the
+last until the release before a removal."""
 PYTEST_OPTIONS = (
     "--disable-plugin-autoload",
     *("-p", "timeball.bench.pytest_plugin", "-p", "pytest_asyncio.plugin"),

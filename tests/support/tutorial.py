@@ -17,6 +17,7 @@ from pathlib import Path
 import aiohttp
 
 from support import patient_nodes, samples
+from support.samples import STRICT_WARNINGS
 from support.tasks.worker_programs import Program, free_dev_port
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -69,7 +70,7 @@ class Reader:
         self.environment = {
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
             "PYTHONPATH": str(patient_nodes.DIRECTORY),
-            "PYTHONWARNINGS": "error::UserWarning",
+            "PYTHONWARNINGS": STRICT_WARNINGS,
             "PYTEST_ADDOPTS": "-p no:asyncio",  # the reader has not installed that plugin
             "BROWSER": "true",
         }

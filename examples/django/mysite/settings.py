@@ -16,7 +16,7 @@ SECRET_KEY = "for development only"
 TIME_ZONE = "UTC"
 ROOT_URLCONF = "mysite.urls"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
-EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
+MAILERS = {"default": {"BACKEND": "django.core.mail.backends.console.EmailBackend"}}
 MIDDLEWARE = ["shop.request_ids.middleware"]
 
 INSTALLED_APPS = [

@@ -5,12 +5,13 @@ import subprocess
 import pytest
 
 from support.api_keys import APP, WORKER
+from support.samples import STRICT_WARNINGS
 
 
 @pytest.fixture
 def _warnings_are_errors(monkeypatch):
-    """Apply to the programs that a test starts. All of Timeball's warnings are of this class."""
-    monkeypatch.setenv("PYTHONWARNINGS", "error::UserWarning")
+    """Apply to the programs that a test starts."""
+    monkeypatch.setenv("PYTHONWARNINGS", STRICT_WARNINGS)
 
 
 @pytest.fixture

@@ -62,7 +62,8 @@ async def work():
 
 
 def output_of_python(*arguments, cwd):
-    command = [sys.executable, "-Werror::UserWarning", *arguments]
+    strict = [f"-W{each}" for each in samples.STRICT_WARNINGS.split(",")]
+    command = [sys.executable, *strict, *arguments]
     return subprocess.check_output(command, cwd=cwd, text=True, timeout=100)
 
 
