@@ -2,25 +2,36 @@
 
 import pytest
 
-from support.directories import SERVICE_USER
+PROGRAM = """
+import os, sys
+from click.testing import CliRunner
+from timeball.client.cli.app import main
+
+def run():
+    print(CliRunner().invoke(main, sys.argv[1:], catch_exceptions=False).output.replace("\\n", " "))
+
+# Another user may be unable to import what the commands need.
+CliRunner().invoke(main, ["cluster", "backup", "copy"])
+run()
+os.mkdir("data", 0)
+if os.geteuid() == 0:
+    os.seteuid(61_001)
+try:
+    run()
+finally:
+    os.seteuid(os.getuid())
+    os.rmdir("data")
+"""
 
 
 @pytest.mark.parametrize(
-    "command",
+    ("command", "of_missing"),
     [
-        ("job", "list"),
-        ("cluster", "backup", "data/jobs/backups/copy", "--url", "http://127.0.0.1:1"),
+        ("job list", "no program has stored jobs there"),
+        ("cluster backup data/backups/copy", "there is no directory"),
     ],
 )
-def test_a_command_names_the_permission(of_service, command):
-    of_service.jobs.parent.chmod(0o700)
-    assert "Permission denied" in of_service.finish(
-        started := of_service.start("-m", "timeball.client.cli", *command, user=SERVICE_USER),
-        started.wait(100) or 1,
-    )
-
-
-def test_a_missing_directory_is_still_named_as_such(of_service):
-    address = {"TIMEBALL_URLS": "dir:data/other"}
-    started = of_service.start("-m", "timeball.client.cli", "job", "list", **address)
-    assert "no program has stored jobs there" in of_service.finish(started, started.wait(100) or 1)
+def test_a_command_names_the_permission(product, command, of_missing):
+    missing, forbidden = product.python("-c", PROGRAM, *command.split()).splitlines()
+    assert of_missing in missing
+    assert "Permission denied" in forbidden
