@@ -22,7 +22,7 @@ READS = re.compile(
 PATCHES = re.compile(
     r"set_task_factory|setLogRecordFactory|meta_path|register_at_fork|execute_wrappers?|event_hooks"
     r"|FileIO\.write|event\.listen\w*|signal\.signal|sys\.(set\w+|addaudithook)|threading\.set\w+|=.+"
-    r"|run_and_clear_commit_hooks"
+    r"|run_and_clear_commit_hooks|SyncToAsync\.threadlocal"
 )
 PRIVATE = re.compile(r"_(?!timeball_|replace$|asdict$|fields$|field_defaults$)[a-z]\w*")
 """The exceptions are Timeball's own marks, and the public members of a named tuple."""
