@@ -22,6 +22,7 @@ from pydantic import BaseModel, PydanticUserError, TypeAdapter
 
 from timeball.client.agents import calls, runs
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
+from timeball.client.runtime.containers import DICT_TYPES
 from timeball.client.runtime.lazy_imports import imported_module
 from timeball.client.runtime.script_names import SCRIPT_FIELD, module_here, script_field
 
@@ -95,8 +96,8 @@ class ResultCodec:
             return {key: self._encode(each) for key, each in value.items()}
         if (fields := _fields_of(value)) is not None:
             content = self._encode(fields)
-        elif isinstance(value, dict):
-            kind = dict
+        elif isinstance(value, DICT_TYPES):
+            kind = kind if kind in DICT_TYPES else dict
             content = self._encode([list(pair) for pair in value.items()])
         elif kind in _COLLECTIONS:
             content = self._encode(list(value))
@@ -185,7 +186,7 @@ def _build(kind: Any, content: Any) -> object:
         return Send(content["node"], content["arg"], timeout=content["timeout"])
     if isinstance(kind, type) and dataclasses.is_dataclass(kind):
         return kind(**content)
-    if kind is dict or kind in _COLLECTIONS:
+    if kind in DICT_TYPES or kind in _COLLECTIONS:
         return kind(content)
     if kind is bytes:
         return base64.b64decode(content)

@@ -16,6 +16,7 @@ from typing import Any
 
 from timeball.client.agents.stored_values import dump_value, is_exact, load_value
 from timeball.client.handlers.context import current_execution
+from timeball.client.runtime.containers import DICT_TYPES
 from timeball.client.transport.scopes import ContextValue
 from timeball.client.values.pydantic_models import is_model_class
 
@@ -141,7 +142,7 @@ def _make(state: Any, change: _Change) -> None:
 
 
 def _parts(value: Any) -> dict[Any, Any]:
-    if isinstance(value, dict):
+    if isinstance(value, DICT_TYPES):
         return dict(value)
     if isinstance(value, _COLLECTIONS):
         return dict(enumerate(value))
@@ -173,7 +174,7 @@ def _is_lazy_client(owner: object, key: Any, value: object) -> bool:
 
 def _is_data(value: object) -> bool:
     is_record = dataclasses.is_dataclass(value) or is_model_class(type(value))
-    return is_record or isinstance(value, (dict, SimpleNamespace, *_COLLECTIONS))
+    return is_record or isinstance(value, (*DICT_TYPES, SimpleNamespace, *_COLLECTIONS))
 
 
 def _dump(value: object) -> Any:

@@ -11,6 +11,7 @@ from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any
 from zoneinfo import ZoneInfo
 
+from timeball.client.runtime.containers import COLLECTION_TYPES, DICT_TYPES
 from timeball.client.runtime.lazy_imports import imported_module
 from timeball.client.runtime.script_names import SCRIPT_FIELD, module_here, script_field
 from timeball.client.values.pydantic_models import is_model_class
@@ -130,9 +131,9 @@ def _datetimes_in(value: Any) -> Iterator[datetime]:
         yield from _datetimes_in(vars(value))
     elif dataclasses.is_dataclass(value):
         yield from _datetimes_in([getattr(value, each.name) for each in dataclasses.fields(value)])
-    elif isinstance(value, dict):
+    elif isinstance(value, DICT_TYPES):
         yield from _datetimes_in(list(value.items()))
-    elif isinstance(value, list | tuple | set | frozenset):
+    elif isinstance(value, COLLECTION_TYPES):
         for each in value:
             yield from _datetimes_in(each)
 

@@ -19,6 +19,7 @@ from urllib.parse import quote, quote_plus
 import msgspec
 
 from timeball.client.definitions.headers import is_call
+from timeball.client.runtime.containers import COLLECTION_TYPES, DICT_TYPES, SEQUENCE_TYPES
 
 MASK = "***"
 _MIN_CHARS = 3
@@ -183,9 +184,10 @@ class Masker:
         if isinstance(value, str):
             return self.mask(value)
         # The depth ends the recursion in a value that contains itself.
-        if depth and type(value) is dict:
-            return {self.mask_data(k, 0): self.mask_data(v, depth - 1) for k, v in value.items()}
-        if depth and type(value) in (list, tuple):
+        if depth and type(value) in DICT_TYPES:
+            pairs = ((self.mask_data(k, 0), self.mask_data(v, depth - 1)) for k, v in value.items())
+            return type(value)(pairs)
+        if depth and type(value) in SEQUENCE_TYPES:
             return type(value)(self.mask_data(item, depth - 1) for item in value)
         for render in (repr, str):
             with suppress(Exception):  # the user's own method
@@ -218,7 +220,7 @@ def _shifted(value: Any) -> Any:
         return re.sub(r"\A\d+", lambda digits: str(int(digits[0]) + _SHIFT), value)
     if isinstance(value, Mapping):
         return {key: _shifted(item) for key, item in value.items()}
-    if type(value) in (list, tuple):
+    if type(value) in SEQUENCE_TYPES:
         return type(value)(map(_shifted, value))
     return value + _SHIFT if issubclass(type(value), Number) else _ShiftedFields(value)
 
@@ -264,7 +266,7 @@ def scalars_in(data: Any, keys: set[str] | None = None) -> Iterator[str | float]
             values += value.values()
             if keys is not None:
                 keys.update(map(str, value))
-        elif isinstance(value, list | tuple | set | frozenset):
+        elif isinstance(value, COLLECTION_TYPES):
             values += value
         elif isinstance(value, int | float):
             yield value

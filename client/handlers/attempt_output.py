@@ -14,6 +14,7 @@ import msgspec
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_ATTEMPT_OUTPUT, MAX_PROGRESS_BYTES
+from timeball.client.runtime.containers import DICT_TYPES
 from timeball.client.transport.encoding import encode_request
 
 KeepLogs = Literal["failed", "all", "none"]
@@ -123,12 +124,12 @@ def _check(value: Any, depth: int) -> None:
     # MessagePack has these numbers, but JSON, in which the API shows progress too, does not.
     if isinstance(value, float) and not math.isfinite(value):
         raise ValueError(f"progress contains {value}, which is not a finite number")
-    if isinstance(value, dict | list):
+    if isinstance(value, (*DICT_TYPES, list)):
         if not depth:
             raise ValueError(f"progress is nested more than {_MAX_DEPTH} deep")
-        if isinstance(value, dict) and not all(isinstance(key, str) for key in value):
+        if isinstance(value, DICT_TYPES) and not all(isinstance(key, str) for key in value):
             raise TypeError("dict keys in progress must be strings")
-        members = value.values() if isinstance(value, dict) else value
+        members = value.values() if isinstance(value, DICT_TYPES) else value
         for inner in members:
             _check(inner, depth - 1)
     elif not isinstance(value, _PLAIN):

@@ -7,16 +7,34 @@ from annotationlib import Format
 from collections import abc
 from collections.abc import Callable, Iterable, Sequence
 from types import SimpleNamespace, UnionType
-from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import (
+    Annotated,
+    Any,
+    Literal,
+    Never,
+    NoExtraItems,
+    NoReturn,
+    NotRequired,
+    ReadOnly,
+    Required,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 
 import msgspec
 
+from timeball.client.runtime.containers import DICT_TYPES, SET_TYPES
 from timeball.client.runtime.lazy_imports import without_pending
 from timeball.client.values import pydantic_models
 
 LISTS = (list, abc.Iterable, abc.Collection, abc.Sequence, abc.MutableSequence)
-SETS: tuple[Any, ...] = (set, frozenset, abc.Set, abc.MutableSet)
-MAPPINGS = (dict, abc.Mapping, abc.MutableMapping)
+SETS: tuple[Any, ...] = (*SET_TYPES, abc.Set, abc.MutableSet)
+AS_DICT = (dict, abc.Mapping, abc.MutableMapping)
+"""The mappings that are decoded as a dict."""
+MAPPINGS = (*AS_DICT, *DICT_TYPES)
 UNRESOLVED_REMEDY = (
     "import it at module level, with `lazy import` or `lazy from` in place of `if TYPE_CHECKING`"
 )
@@ -140,7 +158,47 @@ def fields_of(kind: Any) -> dict[str, Any] | None:
 @functools.lru_cache(maxsize=1_024)
 def _hints_of(cls: type) -> dict[str, Any]:
     scope = {each.__name__: each for each in getattr(cls, "__type_params__", ())}
-    return get_type_hints(cls, localns=scope or None, include_extras=True)
+    hints = get_type_hints(cls, localns=scope or None, include_extras=True)
+    return {name: _without_read_only(kind) for name, kind in hints.items()}
+
+
+def _without_read_only(kind: Any) -> Any:
+    origin = get_origin(kind)
+    if origin not in (ReadOnly, Required, NotRequired, Annotated):
+        return kind
+    first, *metadata = get_args(kind)
+    inner = _without_read_only(first)
+    if origin is ReadOnly:
+        return inner
+    if inner is first:
+        return kind
+    return origin[(inner, *metadata)] if metadata else origin[inner]
+
+
+def required_keys(cls: Any) -> set[str]:
+    """Return those of a `TypedDict`. Its `__required_keys__` overlooks a postponed annotation."""
+    marked = {Required: True, NotRequired: False}
+    return {
+        name
+        for name, kind in _hints_of(cls).items()
+        if marked.get(get_origin(kind), name in cls.__required_keys__)
+    }
+
+
+def extra_items_of(kind: Any) -> Any:
+    """Return the type of the undeclared items of a `TypedDict`; None if it takes none."""
+    cls = get_origin(kind) or kind
+    if not is_typed_dict(cls) or getattr(cls, "__closed__", None):
+        return None
+    extra = getattr(cls, "__extra_items__", NoExtraItems)
+    if extra is NoExtraItems:  # a class does not inherit that attribute
+        bases = getattr(cls, "__orig_bases__", ())
+        extra = next(filter(None, map(extra_items_of, bases)), Never)
+    else:
+        extra = _without_read_only(resolve(cls, extra))
+    if extra in (Never, NoReturn):
+        return None
+    return _substitute(extra, getattr(cls, "__parameters__", ()), get_args(kind))
 
 
 def parts(kind: Any, *, of_models: bool = False) -> Sequence[Any]:
@@ -176,7 +234,7 @@ def _parts(kind: Any, of_models: bool) -> Sequence[Any]:
         elif of_models and pydantic_models.is_model_class(part):
             inner = [field.annotation for field in part.model_fields.values()]
         elif (fields := fields_of(part)) is not None:
-            inner = fields.values()
+            inner = [*fields.values(), *filter(None, [extra_items_of(part)])]
         else:
             inner = () if origin is Literal else get_args(part)  # a literal has values, not types
         for each in inner:

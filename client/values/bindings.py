@@ -15,13 +15,18 @@ from types import FunctionType
 from typing import Any
 from uuid import UUID
 
+from timeball.client.runtime.containers import (
+    COLLECTION_TYPES,
+    DICT_TYPES,
+    SEQUENCE_TYPES,
+    SET_TYPES,
+)
 from timeball.client.values.hashes import Hashes, exact_hash_of, hash_of
 from timeball.client.values.record_defaults import fields_of_record
 from timeball.client.values.spellings import Spelling, bind, spellings
 
 _WITHOUT_DATA = frozenset({str, int, float, bool, bytes, type(None), FunctionType})
 IMMUTABLE = _WITHOUT_DATA - {FunctionType} | {date, datetime, time, timedelta, Decimal, UUID}
-_COLLECTIONS = (list, tuple, set, frozenset)
 _MAX_PARTS = 10_000
 _MAX_DEPTH = 32
 _MAX_SHARED_PARTS = 200
@@ -119,7 +124,7 @@ def has_changed(value: object, snapshot: object) -> bool:
 
 def _copy(value: Any, budget: list[int], depth: int) -> object:
     fields = fields_of_record(value)
-    if fields is None and not isinstance(value, _COLLECTIONS):
+    if fields is None and not isinstance(value, COLLECTION_TYPES):
         # A reference would change with the object, and many objects cannot be copied.
         return value if isinstance(value, enum.Enum) else _hashes_of(value)
     budget[0] -= len(value if fields is None else fields)
@@ -130,7 +135,7 @@ def _copy(value: Any, budget: list[int], depth: int) -> object:
             key: x if type(x) in IMMUTABLE else _copy(x, budget, depth + 1)
             for key, x in fields.items()
         }
-    if isinstance(value, set | frozenset):
+    if isinstance(value, SET_TYPES):
         return set(value)
     return [x if type(x) in IMMUTABLE else _copy(x, budget, depth + 1) for x in value]
 
@@ -141,7 +146,7 @@ def _hashes_of(value: object) -> Hashes:
 
 def is_part_of(value: object, whole: object) -> bool:
     """Whether `whole` is this very object, or has it as an item or a field."""
-    parts: Iterable[object] = whole if isinstance(whole, list | tuple) else ()
+    parts: Iterable[object] = whole if isinstance(whole, SEQUENCE_TYPES) else ()
     with suppress(Exception):  # the user's class raises
         parts = parts or (fields_of_record(whole) or {}).values()
     return value is whole or any(value is each for each in parts)
@@ -165,13 +170,13 @@ def _is_record(value: object) -> bool:
 
 def _is_small_record(value: object) -> bool:
     with suppress(Exception):  # the user's class raises, as a lazy proxy may in `isinstance`
-        if isinstance(value, dict) or (fields := fields_of_record(value)) is None:
+        if isinstance(value, DICT_TYPES) or (fields := fields_of_record(value)) is None:
             return False
         parts = list(_public(fields).values())
         for each in parts:
             if len(parts) > _MAX_SHARED_PARTS:
                 return False
-            is_collection = isinstance(each, _COLLECTIONS)
+            is_collection = isinstance(each, COLLECTION_TYPES)
             inner = each if is_collection else (fields_of_record(each) or {}).values()
             parts += islice(inner, _MAX_SHARED_PARTS)
         return True

@@ -13,12 +13,12 @@ from decimal import Decimal
 from typing import Any, NamedTuple, get_origin
 from uuid import UUID
 
+from timeball.client.runtime.containers import CONTAINER_TYPES
 from timeball.client.values import numpy_values, pydantic_models
 from timeball.client.values.annotations import attributes_of
 
 _STANDARD = (date, time, timedelta, Decimal, UUID)
 _PLAIN = (object, type(None), bool, int, float, str, bytes, bytearray)
-_CONTAINERS = (list, tuple, set, frozenset, dict)
 
 
 class Codec(NamedTuple):
@@ -50,7 +50,7 @@ def register(codec: Codec) -> None:
     if not (callable(codec.encode) and callable(codec.decode)):
         raise TypeError(f"{what} needs two functions: encode(value) and decode(encoded)")
     # A codec applies to the whole process, so it would change the values of every other app too.
-    if cls in (*_PLAIN, *_CONTAINERS) or any(cls.__module__ == x.__module__ for x in _STANDARD):
+    if cls in (*_PLAIN, *CONTAINER_TYPES) or any(cls.__module__ == x.__module__ for x in _STANDARD):
         raise ValueError(f"{what} would change a standard type; wrap it in a class of your own")
     other = _by_class.get(cls)
     if other is not None and other.app != codec.app and _code_of(other) != _code_of(codec):
@@ -64,7 +64,7 @@ def register(codec: Codec) -> None:
     _by_class[cls] = codec
     is_taught.cache_clear()
     model_of.cache_clear()
-    if issubclass(cls, (*_CONTAINERS, *_STANDARD, enum.Enum, bytes)) or attributes_of(cls):
+    if issubclass(cls, (*CONTAINER_TYPES, *_STANDARD, enum.Enum, bytes)) or attributes_of(cls):
         hidden.add(cls)
 
 

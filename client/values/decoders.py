@@ -9,27 +9,35 @@ import dataclasses
 from collections import abc
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
+from importlib.util import find_spec
+from types import GenericAlias
 from typing import Annotated, Any, Final, NotRequired, Required, Union, get_args, get_origin
 
 import msgspec
 
 from timeball.client.messages import clip
 from timeball.client.messages.validation import explain, one_of
+from timeball.client.runtime.containers import SEQUENCE_TYPES
 from timeball.client.runtime.signatures import signature_of
 from timeball.client.values import codecs, pydantic_models
 from timeball.client.values.annotations import (
+    AS_DICT,
     LISTS,
     MAPPINGS,
     SETS,
     expand,
+    extra_items_of,
     fields_of,
     is_alias,
     is_typed_dict,
     members,
     parts,
+    required_keys,
 )
 from timeball.client.values.plain import (
+    SENTINEL_KEY,
     add_tags,
     can_decode,
     convert,
@@ -105,10 +113,14 @@ class Decoders:
         args = get_args(kind)
         if (codec := codecs.find(kind)) is not None:
             return partial(decode_with, codec)
+        if isinstance(kind, sentinel):
+            return partial(_sentinel, kind)
         is_beyond_msgspec = not _msgspec_decodes(kind) or any(
             map(pydantic_models.parses, parts(kind))
         )
         if self._with_pydantic and is_beyond_msgspec and _suits_pydantic(kind):
+            if _keeps_pydantics_form(kind) and find_spec("pydantic") is None:
+                raise TypeError(f"{_name(kind)} needs Pydantic: pip install pydantic")
             with suppress(TypeError):
                 if (load := self._by_pydantic(kind, written)) is not None:
                     self.loaded.append(kind)
@@ -125,6 +137,8 @@ class Decoders:
             return partial(_tuple, [self.build(each) for each in args])
         if origin in _COLLECTIONS:
             return partial(_collection, _COLLECTIONS[origin], self.build(args[0] if args else Any))
+        if origin is frozendict:
+            return partial(_frozen, self.build(GenericAlias(dict, args)))
         if origin in MAPPINGS and codecs.find(args[0]):
             return partial(_coded_keys, self.build(args[0]), self.build(args[1]))
         if origin in MAPPINGS and needs_only_msgspec(keys := dict[_bare(args[0]), Any]):  # type: ignore[misc]
@@ -133,22 +147,27 @@ class Decoders:
         raise TypeError(_name(kind))
 
     def _by_pydantic(self, kind: Any, written: Any) -> Decoder | None:
+        if _keeps_pydantics_form(kind):
+            return self._dumped_by_pydantic(kind, written)
         try:
             # This trial shows whether the type can travel without Pydantic. If so, msgspec encodes
             # it, and Pydantic at most decodes.
             Decoders(with_pydantic=False).build(kind)
         except TypeError:
-            dump, load = pydantic_models.converters(written, add_tags, remove_tags)
-            self.dumpers.append((kind, dump))
-            # Its validators may choose another class, such as a subclass.
-            found = [get_origin(part) or part for part in parts(kind, of_models=True)]
-            self.choices |= {each.__name__: each for each in found if _is_choice(each)}
-            return load
+            return self._dumped_by_pydantic(kind, written)
         if not any(map(pydantic_models.is_model_class, _outer(kind))):
             return None
         _, load = pydantic_models.converters(kind, add_tags, remove_tags)
         for part in _outer(kind):
             self._note_choices(part)
+        return load
+
+    def _dumped_by_pydantic(self, kind: Any, written: Any) -> Decoder:
+        dump, load = pydantic_models.converters(written, add_tags, remove_tags)
+        self.dumpers.append((kind, dump))
+        # Its validators may choose another class, such as a subclass.
+        found = [get_origin(part) or part for part in parts(kind, of_models=True)]
+        self.choices |= {each.__name__: each for each in found if _is_choice(each)}
         return load
 
     def _annotated(self, kind: Any) -> Decoder:
@@ -170,6 +189,8 @@ class Decoders:
         self._note_choices(kind)
         # A set would accept a list and lose its order.
         ordered = sorted(members(kind), key=lambda each: (get_origin(each) or each) in SETS)
+        # A dict would accept a sentinel.
+        ordered.sort(key=lambda each: not isinstance(each, sentinel))
         return partial(_choose, [(_name(each), self.build(each)) for each in ordered])
 
     def _note_choices(self, kind: Any) -> None:
@@ -186,7 +207,11 @@ class Decoders:
             return partial(_checked_after, partial(_check_fields, checks), partial(_convert, kind))
         if issubclass(cls, msgspec.Struct) and cls.__struct_config__.array_like:
             raise TypeError(f"{cls.__qualname__}, a struct with a field that msgspec cannot decode")
-        return partial(_record, cls, {name: self.build(each) for name, each in fields.items()})
+        decoders = {name: self.build(each) for name, each in fields.items()}
+        if not is_typed_dict(cls):
+            return partial(_record, cls, decoders)
+        extra = extra_items_of(kind)
+        return partial(_typed_dict, required_keys(cls), decoders, extra and self.build(extra))
 
 
 # --- the decoders ----------------------------------------------------------------------------
@@ -250,6 +275,29 @@ def _coded_keys(decode_key: Decoder, decode: Decoder, plain: Any) -> dict[Any, A
     return {_at(f"key {key!r}", decode_key, key): _at(key, decode, item) for key, item in items}
 
 
+def _frozen(decode: Decoder, plain: Any) -> frozendict[Any, Any]:
+    return frozendict(decode(plain))
+
+
+def _sentinel(value: sentinel, plain: Any) -> sentinel:
+    if type(plain) is not dict or plain != {SENTINEL_KEY: value.__name__}:
+        raise ValueError(f"expected {value.__name__}")
+    return value
+
+
+def _typed_dict(
+    required: set[str], decoders: dict[str, Decoder], of_extra: Decoder | None, plain: Any
+) -> dict[str, Any]:
+    values = {
+        name: _at(name, decode, item)
+        for name, item in _convert(dict[str, Any], plain).items()
+        if (decode := decoders.get(name, of_extra)) is not None
+    }
+    if missing := required - values.keys():
+        raise ValueError(f"{min(missing)}: required field is missing")
+    return values
+
+
 def _record(cls: Any, decoders: dict[str, Decoder], plain: Any) -> Any:
     if issubclass(cls, tuple):
         if len(items := _convert(list, plain)) > len(decoders):
@@ -267,8 +315,6 @@ def _record(cls: Any, decoders: dict[str, Decoder], plain: Any) -> Any:
         f.name: items_by_name.pop(f.name) for f in fields if not f.init and f.name in items_by_name
     }
     values = {name: _at(name, decoders[name], item) for name, item in items_by_name.items()}
-    if is_typed_dict(cls) and (missing := cls.__required_keys__ - values.keys()):
-        raise ValueError(f"{min(missing)}: required field is missing")
     try:
         record = cls(**values)
     except TypeError as error:
@@ -333,7 +379,7 @@ def _unordered(plain: Any) -> str:
     """Describe a value without the order of items, which for a set differs between processes."""
     if isinstance(plain, dict):
         return "{" + ",".join(sorted(f"{key!r}:{_unordered(plain[key])}" for key in plain)) + "}"
-    if isinstance(plain, list | tuple):
+    if isinstance(plain, SEQUENCE_TYPES):
         return "[" + ",".join(sorted(map(_unordered, plain))) + "]"
     return repr(plain)
 
@@ -347,6 +393,8 @@ def _msgspec_decodes(kind: Any) -> bool:
     if (codecs.hidden and _has_hidden_codec(kind)) or any(map(_crashes_msgspec, parts(kind))):
         return False
     if any(map(_recomputes_fields, parts(kind))):
+        return False
+    if any(map(extra_items_of, parts(kind))):  # it would drop them
         return False
     try:
         msgspec.json.Decoder(kind)
@@ -393,6 +441,18 @@ def _suits_pydantic(kind: Any) -> bool:
     return not any((get_origin(part) or part) in _NOT_DATA for part in parts(kind))
 
 
+def _keeps_pydantics_form(kind: Any) -> bool:
+    """Whether release 0.25 has left a type to Pydantic, which writes a part of it differently."""
+    classes = [get_origin(part) or part for part in parts(kind)]
+    if not any(each in (bytes, bytearray, timedelta) for each in classes):
+        return False
+    return any(
+        getattr(cls, "__readonly_keys__", None)
+        or (cls is frozendict and not _msgspec_decodes(part))
+        for cls, part in zip(classes, parts(kind), strict=True)
+    )
+
+
 def _msgspec_parts(kind: Any) -> Iterator[msgspec.inspect.Type]:
     types = msgspec.inspect
     seen: set[int] = set()
@@ -415,7 +475,8 @@ def _is_unsupported(kind: msgspec.inspect.Type) -> bool:
     composite = (types.CollectionType, types.TupleType, types.NamedTupleType, types.NoneType)
     composite_key = (*composite, types.StructType, types.DataclassType, types.BoolType)
     return isinstance(kind, types.RawType | types.ExtType) or (
-        isinstance(kind, types.DictType) and isinstance(kind.key_type, composite_key)
+        isinstance(kind, types.DictType | types.FrozenDictType)
+        and isinstance(kind.key_type, composite_key)
     )
 
 
@@ -435,7 +496,7 @@ def _outer(kind: Any) -> Iterator[Any]:
 
 
 def _is_choice(cls: Any) -> bool:
-    containers = (*_COLLECTIONS, *MAPPINGS, Annotated, Union)
+    containers = (*_COLLECTIONS, *AS_DICT, Annotated, Union)
     return isinstance(cls, type) and cls not in containers and not is_typed_dict(cls)
 
 

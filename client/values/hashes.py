@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from timeball.client.definitions.headers import is_call
+from timeball.client.runtime.containers import COLLECTION_TYPES, SEQUENCE_TYPES
 from timeball.client.values.plain import encode_extension
 from timeball.client.values.record_defaults import fields_of_record, without_defaults
 from timeball.client.values.rewriting import INSIDE
@@ -39,7 +40,6 @@ _AS_NUMBERS = frozenset({int, bool, type(None)})
 _AS_TEXTS = (UUID, Decimal, PurePath)
 _SINGLE = (enum.Enum, str, int, type(None), bytes, bytearray, *_AS_TEXTS)
 _INEXACT = (float, date, time, timedelta)
-_COLLECTIONS = (list, tuple, set, frozenset)
 
 
 class _TooLarge(Exception):
@@ -67,10 +67,16 @@ class Canonical(NamedTuple):
         return self.hash == other.hash and (own <= others or others <= own)
 
 
-def canonical_hashes(inputs: Sequence[Any], hashes_of: Callable[[Any], Hashes]) -> Canonical | None:
-    """Return the canonical hashes of a call; None if no field, or too many, have defaults."""
-    form, omitted = without_defaults(inputs)
-    if not 0 < len(omitted) <= _MAX_DEFAULTS:
+def canonical_hashes(
+    inputs: Sequence[Any], hashes_of: Callable[[Any], Hashes], *, as_released: bool = False
+) -> Canonical | None:
+    """Return the canonical hashes of a call; None if no field, or too many, have defaults.
+
+    With `as_released`, they leave out what release 0.25 does. Its workers compute another hash for
+    a call with a `frozendict`, and then compare these.
+    """
+    form, omitted, has_new_types = without_defaults(inputs, as_released=as_released)
+    if not (omitted or has_new_types) or len(omitted) > _MAX_DEFAULTS:
         return None
     defaults = [
         (hash_of(str(name), uses) ^ exact_hash_of(uses)) & 0xFFFF_FFFF
@@ -171,9 +177,9 @@ def _left_out_of(value: Any, budget: list[int], depth: int) -> list[str]:
             return [value] if _TIME.fullmatch(value) else []
         return [str(value)] if isinstance(value, _INEXACT) else []
     _spend(budget, 1, depth)
-    if type(value) is not dict and isinstance(value, _COLLECTIONS):
+    if type(value) is not dict and isinstance(value, COLLECTION_TYPES):
         found = [text for texts in _left_out(value, budget, depth + 1) for text in texts]
-        return found if isinstance(value, list | tuple) else sorted(found)
+        return found if isinstance(value, SEQUENCE_TYPES) else sorted(found)
     if (fields := fields_of_record(value)) is not None:
         parts = _keys_and_values(fields)
         _spend(budget, len(parts) // 2, depth + 1)
@@ -211,6 +217,8 @@ def _describe(values: Sequence[Any], budget: list[int], depth: int) -> list[str]
 
 
 def _describe_one(value: Any, budget: list[int], depth: int) -> str:
+    if type(value) is sentinel:
+        return f"<{value.__name__}>"
     if type(value) is not dict and isinstance(value, _SINGLE):
         # These travel as their value or text, so both forms of an argument have one hash.
         if isinstance(value, enum.Enum):
@@ -224,9 +232,9 @@ def _describe_one(value: Any, budget: list[int], depth: int) -> str:
             return str(value)
         if isinstance(value, bytes | bytearray):
             return hashlib.blake2b(value, digest_size=8).hexdigest()
-    if type(value) is not dict and isinstance(value, _COLLECTIONS):
+    if type(value) is not dict and isinstance(value, COLLECTION_TYPES):
         texts = _describe([*islice(value, _MAX_PARTS)], budget, depth + 1)
-        return f"[{','.join(texts if isinstance(value, list | tuple) else sorted(texts))}]"
+        return f"[{','.join(texts if isinstance(value, SEQUENCE_TYPES) else sorted(texts))}]"
     if (fields := fields_of_record(value)) is None:
         return _LEFT_OUT
     parts = _keys_and_values(fields)

@@ -13,6 +13,7 @@ from contextlib import suppress
 from itertools import cycle
 from typing import Any, get_origin
 
+from timeball.client.runtime.containers import DICT_TYPES, SEQUENCE_TYPES
 from timeball.client.values.annotations import is_typed_dict
 from timeball.client.values.plain import CHOICE, TypeHint, retyped
 from timeball.client.values.rewriting import alternatives, annotated_part, replace_part
@@ -22,9 +23,9 @@ _PLAIN = frozenset({str, int, float, bool, type(None)})
 
 def classes_of(value: Any) -> Any:
     """Return the classes within a value, down to its outermost records."""
-    if type(value) not in (list, tuple, dict):
+    if type(value) not in (*SEQUENCE_TYPES, *DICT_TYPES):
         return "" if type(value) in _PLAIN else type(value).__name__
-    items = list(map(classes_of, value.values() if type(value) is dict else value))
+    items = list(map(classes_of, value.values() if type(value) in DICT_TYPES else value))
     if all(each == items[0] for each in items):
         del items[1:]
     return items if any(items) else ""

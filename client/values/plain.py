@@ -29,6 +29,13 @@ import msgspec
 
 from timeball.client.definitions.times import encode_time, standard_class
 from timeball.client.messages import SMALL_VALUE_BYTES, TYPES_KEY, split_result
+from timeball.client.runtime.containers import (
+    COLLECTION_TYPES,
+    CONTAINER_TYPES,
+    DICT_TYPES,
+    SEQUENCE_TYPES,
+    SET_TYPES,
+)
 from timeball.client.values import codecs, numpy_values, pydantic_models, surrogates
 from timeball.client.values.annotations import attributes_of, field_names
 from timeball.client.values.codecs import Codec
@@ -51,7 +58,7 @@ TypeHint = list[str | int]
 MAX_DEPTH = 62
 """Maximum nesting of one argument: a payload may be 64 levels deep, and the envelope uses two."""
 
-_CONTAINERS: dict[str, type] = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
+_CONTAINERS: dict[str, type] = {kind.__name__: kind for kind in CONTAINER_TYPES}
 _TIMES = tuple(map(standard_class, (datetime, date, time, timedelta)))
 _SCALARS: dict[str, type] = {
     kind.__name__: kind
@@ -62,6 +69,10 @@ CHOICE = "as:"
 """Begins a hint that names a member of a union, where another member would fit too."""
 _AS_BASE = "base"
 """Marks, only within `find_hints`, a value that would arrive as its base class."""
+_AS_DICT = "dict-for-frozendict"
+"""Likewise a `frozendict`. It equals the dict, and release 0.25 would refuse a hint for it."""
+SENTINEL_KEY = "$sentinel"
+"""The only key of a `sentinel`, with its name. Only an annotation that has it restores it."""
 _NUMPY_SCALAR = "numpy.generic"
 UNSET_FIELDS = "unset:"
 """Begins a hint that lists the fields of a Pydantic model that were left at their defaults."""
@@ -79,7 +90,7 @@ _BYTES_AS: dict[str, pydantic_models.Convert] = {
 _EXACT = frozenset({str, int, bool, type(None)})
 """Types whose values always travel unchanged."""
 _SIMPLE = _EXACT | {float}
-_COMMON = frozenset({*_SIMPLE, dict, *_CONTAINERS.values(), *_NATIVE})
+_COMMON = frozenset({*_SIMPLE, *CONTAINER_TYPES, *_NATIVE})
 
 
 # --- encoding --------------------------------------------------------------------------------
@@ -147,7 +158,7 @@ def add_tags(value: Any) -> Any:
             return {TAG: [codec.name, _encode_with(codec, part)]}
         if isinstance(part, bytes | bytearray):
             return {TAG: ["bytes", base64.b64encode(part).decode()]}
-        if isinstance(part, dict | list | tuple | set | frozenset | str | int | float | None):
+        if isinstance(part, (*CONTAINER_TYPES, str, int, float, type(None))):
             return INSIDE
         with suppress(ValueError):
             return pydantic_models.to_json(part)
@@ -161,6 +172,8 @@ def _encode_other(value: Any) -> Any:
         return encoded
     if isinstance(value, ZoneInfo) and value.key:
         return value.key
+    if isinstance(value, sentinel):
+        return {SENTINEL_KEY: value.__name__}
     if isinstance(value, PurePath):
         return str(value)
     if isinstance(value, str):  # a subclass, whose own conversion may return itself
@@ -229,7 +242,7 @@ def _located(value: Any, error: Exception) -> Altered:
     """Return the error of the innermost part that cannot be encoded. msgspec names none."""
 
     def check(part: Any, _: Any) -> Any:
-        is_nested = isinstance(part, dict | list | tuple | set | frozenset)
+        is_nested = isinstance(part, CONTAINER_TYPES)
         if (is_nested or attributes_of(type(part))) and codecs.find(type(part)) is None:
             return INSIDE
         try:
@@ -275,7 +288,7 @@ def find_hints(
             lost = f"this {type(part).__name__}"
             remedy = "annotate its type, or the built-in type if that is all the reader needs"
             raise Altered(f"{lost} would arrive as a built-in type; {remedy}", tuple(path))
-    return hints and [hint for hint in hints if hint[0] != _AS_BASE]
+    return hints and [hint for hint in hints if hint[0] not in (_AS_BASE, _AS_DICT)]
 
 
 def convert(plain: Any, kind: Any) -> Any:
@@ -398,7 +411,7 @@ def _compare(
             hints.append([CHOICE + kind.__name__, *path])
     if kind is not type(decoded) and _is_read_otherwise(kind):
         hints.append([_AS_BASE, *path])
-    if isinstance(sent, dict) and isinstance(decoded, dict):
+    if isinstance(sent, DICT_TYPES) and isinstance(decoded, DICT_TYPES):
         if list(sent) != list(decoded):
             if (name := surrogates.hint_for(sent)) and len(sent) == len(decoded):
                 renamed = {surrogates.replaced(key): inner for key, inner in sent.items()}
@@ -410,11 +423,18 @@ def _compare(
         for position, key in enumerate(decoded):
             place = (*path, key if type(key) is str else position)
             _compare(sent[key], decoded[key], place, hints, choices)
-    elif isinstance(sent, list | tuple | set | frozenset) and isinstance(decoded, list | tuple):
+        if isinstance(sent, frozendict) and isinstance(decoded, dict):
+            hints.append([_AS_DICT, *path])
+    elif isinstance(sent, COLLECTION_TYPES) and isinstance(decoded, SEQUENCE_TYPES):
         if len(sent) != len(decoded):
             raise Altered(f"{len(sent)} items would arrive as {len(decoded)}", path)
+        first = len(hints)
         for index, (item, inner) in enumerate(zip(sent, decoded, strict=True)):
             _compare(item, inner, (*path, index), hints, choices)
+        if isinstance(sent, SET_TYPES):  # which cannot hold a dict
+            for hint in hints[first:]:
+                if hint[0] == _AS_DICT:
+                    hint[0] = "frozendict"
         if kind is not type(decoded):  # after the items' hints, which cannot index a set
             for name, base in _CONTAINERS.items():
                 if isinstance(sent, base) and not isinstance(decoded, base):
@@ -482,7 +502,7 @@ def _different(sent: Any, decoded: Any, path: Place) -> Altered:
     remedy = "pass the type that the annotation names, or annotate the type that you pass"
     if arrives == name:
         arrives = f"a different {name}"
-    elif type(decoded) in _COMMON and type(sent) not in _COMMON:
+    elif type(decoded) in _COMMON and type(sent) not in (*_COMMON, sentinel):
         remedy += ", or teach Timeball the class with app.codec(cls, encode, decode)"
     return Altered(f"this {name} would arrive as {arrives}; {remedy}", path)
 

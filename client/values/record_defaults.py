@@ -24,6 +24,7 @@ from typing import Any, NamedTuple, get_origin
 import msgspec
 
 from timeball.client.definitions.headers import TaskCall
+from timeball.client.runtime.containers import COLLECTION_TYPES, DICT_TYPES
 from timeball.client.values import pydantic_models
 from timeball.client.values.annotations import parts
 from timeball.client.values.plain import UNSET_FIELDS, to_plain
@@ -33,7 +34,8 @@ _MAX_COMBINATIONS = 64
 _MAX_CLASSES_PER_SHAPE = 16
 _MAX_PARTS = 20_000
 _SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
-_COLLECTIONS = (list, tuple, set, frozenset)
+_NEW_TYPES = (frozendict, sentinel)
+"""Release 0.25 leaves these out of its hashes."""
 _HINT_KEYS = ("types", "hints")
 _COMPUTED = object()
 """Stands for a default that the user's function computes. Calling it could have side effects."""
@@ -77,7 +79,7 @@ _note_class = functools.lru_cache(maxsize=1_024)(note_records)
 
 def fields_of_record(value: Any) -> Mapping[Any, Any] | None:
     """Return the fields of a dict, a struct, a dataclass or a model; None for any other value."""
-    if type(value) is dict or isinstance(value, dict):
+    if type(value) is dict or isinstance(value, DICT_TYPES):
         return value
     if (read := _reader_of(type(value))) is None:  # type: ignore[arg-type]
         return None
@@ -97,10 +99,12 @@ def _reader_of(cls: Any) -> Callable[[Any], dict[str, Any]] | None:
     return lambda value: dict(zip(names, map(getattr, repeat(value), names), strict=True))
 
 
-def without_defaults(values: Sequence[Any]) -> tuple[list[Any], Omitted]:
-    """Return the canonical form of the values, and what it lacks."""
-    omitter = _Omitter()
-    return omitter.apply(values), omitter.omitted
+def without_defaults(
+    values: Sequence[Any], *, as_released: bool = False
+) -> tuple[list[Any], Omitted, bool]:
+    """Return the canonical form of the values, the fields it lacks, and if it lacks new types."""
+    omitter = _Omitter(as_released=as_released)
+    return omitter.apply(values), omitter.omitted, omitter.has_new_types
 
 
 def earlier_forms(values: Sequence[Any], *, lists: bool = False) -> Iterator[list[Any]]:
@@ -118,6 +122,13 @@ def earlier_forms(values: Sequence[Any], *, lists: bool = False) -> Iterator[lis
         yield _Omitter(frozenset(chosen), computed=True, lists=lists).apply(values)
 
 
+def without_new_types(values: Sequence[Any]) -> list[Any] | None:
+    """Return the values as release 0.25 hashes them; None if that is as they are."""
+    omitter = _Omitter((), as_released=True)
+    form = omitter.apply(values)
+    return form if omitter.has_new_types else None
+
+
 class _Fields(dict[Any, Any]):
     """Stands for a record, also in a set or as a key."""
 
@@ -133,8 +144,11 @@ class _Omitter:
         *,
         computed: bool = False,
         lists: bool = False,
+        as_released: bool = False,
     ) -> None:
         self.omitted: Omitted = {}
+        self.has_new_types = False
+        self._left_out = _NEW_TYPES if as_released else ()
         self._chosen = chosen
         self._computed = computed
         self._lists = lists
@@ -158,7 +172,10 @@ class _Omitter:
     def _copy(self, value: Any) -> Any:
         if type(value) in _SCALARS:
             return value
-        is_collection = isinstance(value, _COLLECTIONS)
+        if type(value) in self._left_out:
+            self.has_new_types = True
+            return 0.0  # which no hash includes
+        is_collection = isinstance(value, COLLECTION_TYPES)
         inner: Any = value if is_collection else fields_of_record(value)
         if inner is None or (size := len(inner)) > self._budget:
             return value
@@ -249,7 +266,7 @@ def _defaults_of(cls: Any) -> dict[str, Any]:
     defaults = {}
     for name, field in _declared_fields(cls).items():
         if callable(factory := field.default_factory):
-            is_empty = factory in (list, dict, set, frozenset, tuple)
+            is_empty = factory in (dict, *COLLECTION_TYPES)
             defaults[name] = factory() if is_empty else _COMPUTED
         else:
             defaults[name] = field.default

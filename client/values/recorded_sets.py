@@ -13,6 +13,7 @@ from typing import Any
 
 from timeball.client.messages import Durable
 from timeball.client.messages.internal_records import SETS
+from timeball.client.runtime.containers import SEQUENCE_TYPES, SET_TYPES
 from timeball.client.values.record_defaults import fields_of_record
 from timeball.client.values.rewriting import set_field
 from timeball.client.values.set_order import has_fixed_hash
@@ -67,9 +68,9 @@ def _digest(item: object) -> int:
 def _replace_sets(
     value: Any, path: str, replace: Callable[[str, Set[Any]], Set[Any]], budget: list[int]
 ) -> Any:
-    if isinstance(value, set | frozenset):
+    if isinstance(value, SET_TYPES):
         return replace(path, value)
-    is_sequence = isinstance(value, list | tuple)
+    is_sequence = isinstance(value, SEQUENCE_TYPES)
     fields = None if is_sequence else fields_of_record(value)
     parts: Iterable[tuple[Any, Any]] = enumerate(value) if is_sequence else (fields or {}).items()
     replaced = {}
@@ -83,6 +84,8 @@ def _replace_sets(
     if replaced and isinstance(value, tuple):
         items = [replaced.get(place, each) for place, each in enumerate(value)]
         return getattr(value, "_make", tuple)(items)
+    if replaced and isinstance(value, frozendict):
+        return value | replaced
     for key, new in replaced.items():
         if isinstance(value, list | dict):
             value[key] = new

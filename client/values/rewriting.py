@@ -7,9 +7,17 @@ from typing import Annotated, Any, Final, NotRequired, Required, get_args, get_o
 
 import msgspec
 
+from timeball.client.runtime.containers import (
+    COLLECTION_TYPES,
+    CONTAINER_TYPES,
+    DICT_TYPES,
+    SEQUENCE_TYPES,
+    SET_TYPES,
+)
 from timeball.client.values.annotations import (
     MAPPINGS,
     attributes_of,
+    extra_items_of,
     field_names,
     fields_of,
     members,
@@ -54,10 +62,10 @@ def rewrite(value: Any, replace: Replace, kind: Any = Any) -> Any:
             raise altered.within(step if type(step) is int else str(step)) from None
 
     type_of_part = _types_of_parts(kind, value)
-    if isinstance(value, dict):
+    if isinstance(value, DICT_TYPES):
         return {_key(key, replace): part(key, inner) for key, inner in value.items()}
     # A replacement may be unhashable, so a set cannot stay one. It travels as a list anyway.
-    if isinstance(value, list | tuple | set | frozenset):
+    if isinstance(value, COLLECTION_TYPES):
         return [part(index, inner) for index, inner in enumerate(value)]
     if (names := attributes_of(type(value))) is None:
         return value
@@ -91,6 +99,8 @@ def replace_part(value: Any, path: Sequence[Any], replace: Callable[[Any], Any])
     if isinstance(value, tuple):
         items = replace_part(list(value), path, replace)
         return getattr(value, "_make", tuple)(items)
+    if isinstance(value, frozendict):
+        return frozendict(replace_part(dict(value), path, replace))
     key, part = _part_at(value, step)
     if isinstance(value, dict | list):
         value[key] = replace_part(part, rest, replace)
@@ -113,9 +123,10 @@ def annotated_part(value: Any, kind: Any, path: Sequence[Any]) -> tuple[Any, Any
 
 def _part_at(value: Any, step: Any) -> tuple[Any, Any]:
     """Return the key, index or field that a step of a path means, and the part there."""
-    if isinstance(value, dict | list | tuple):
+    if isinstance(value, (*DICT_TYPES, *SEQUENCE_TYPES)):
         # A path names a key that is no string by its position, because a hint holds only JSON.
-        key = list(value)[step] if isinstance(value, dict) and isinstance(step, int) else step
+        is_position = isinstance(value, DICT_TYPES) and isinstance(step, int)
+        key = list(value)[step] if is_position else step
         return key, value[key]
     if step not in (field_names(type(value)) or ()):  # a stored hint may reach only fields
         raise LookupError(step)
@@ -137,13 +148,13 @@ def unannotated_part(value: Any, kind: Any, path: Sequence[Any]) -> Any:
     The fields of a record count as annotated: its class may be a library's, which no user can edit.
     """
     for step in path:
-        if not isinstance(value, dict | list | tuple | set | frozenset):
+        if not isinstance(value, CONTAINER_TYPES):
             return None
         kind = _types_of_parts(kind, value)(step)
-        if isinstance(value, list | tuple) or (isinstance(value, dict) and isinstance(step, str)):
-            value = value[step]
-        else:  # by position
-            value = next(islice(value.values() if isinstance(value, dict) else value, step, None))
+        if isinstance(value, SET_TYPES):
+            value = next(islice(value, step, None))
+        else:
+            value = _part_at(value, step)[1]
     return value if all(each in (Any, object) for each in alternatives(kind)) else None
 
 
@@ -157,11 +168,12 @@ def _types_of_parts(kind: Any, value: Any) -> Callable[[Any], Any]:
         if not isinstance(cls, type):
             continue
         if (fields := fields_of(each)) is not None:
-            if isinstance(value, dict if issubclass(cls, dict) else cls):
+            if isinstance(value, DICT_TYPES if issubclass(cls, dict) else cls):
                 # A named tuple's parts come by index, and those of other records by name.
                 types: dict[Any, Any] = dict(enumerate(fields.values())) | fields
-                return lambda step: types.get(step, Any)
-        elif args and isinstance(value, dict) == (cls in MAPPINGS):
+                others = extra_items_of(each) or Any
+                return lambda step: types.get(step, others)
+        elif args and isinstance(value, DICT_TYPES) == (cls in MAPPINGS):
             if cls is tuple and args[-1] is not ...:
                 return lambda step: dict(enumerate(args)).get(step, Any)
             return lambda _: args[-1 if cls in MAPPINGS else 0]

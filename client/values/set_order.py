@@ -10,6 +10,7 @@ from numbers import Number
 from typing import Any
 from uuid import UUID
 
+from timeball.client.runtime.containers import COLLECTION_TYPES, DICT_TYPES, SET_TYPES
 from timeball.client.values.record_defaults import encoded_names, fields_of_record
 
 
@@ -19,9 +20,9 @@ def sort_sets(value: Any, plain: Any, hints: Sequence[Sequence[Any]], depth: int
     `depth` is the position in a hint of the next step of its path.
     """
     pairs: Any = ()
-    if type(plain) is list and isinstance(value, list | tuple | set | frozenset):
+    if type(plain) is list and isinstance(value, COLLECTION_TYPES):
         pairs = zip(value, plain, strict=False)
-    elif type(plain) is dict and isinstance(value, dict):
+    elif type(plain) is dict and isinstance(value, DICT_TYPES):
         pairs = zip(value.values(), plain.values(), strict=False)
     elif type(plain) is dict:
         pairs = (
@@ -32,7 +33,7 @@ def sort_sets(value: Any, plain: Any, hints: Sequence[Sequence[Any]], depth: int
         sort_sets(inner, inner_plain, hints, depth + 1)
     if (
         type(plain) is list
-        and isinstance(value, set | frozenset)
+        and isinstance(value, SET_TYPES)
         and not has_fixed_hash(value)
         # Such a hint names an item by its index, and after a sort it would restore another.
         and not any(len(hint) > depth and type(hint[depth]) is int for hint in hints)
@@ -45,6 +46,8 @@ def has_fixed_hash(value: Any) -> bool:
     """A set of such values has one order anyway, on which stored digests depend."""
     if isinstance(value, tuple | set | frozenset):
         return all(map(has_fixed_hash, value))
+    if isinstance(value, frozendict):
+        return has_fixed_hash(tuple(value.items()))
     if (fields := fields_of_record(value)) is not None:
         return all(map(has_fixed_hash, fields.values()))
     # A naive datetime is hashed by its bytes, which Python salts in each process, like a string.

@@ -4,6 +4,7 @@ UTF-8 cannot hold them. Each is stored as U+FFFD, and a type hint lists what was
 """
 
 import re
+from collections.abc import Mapping
 from typing import Any
 
 from timeball.client.values.rewriting import INSIDE, rewrite
@@ -22,7 +23,7 @@ def replaced(value: Any) -> Any:
     return rewrite(value, replace)
 
 
-def hint_for(sent: str | dict[Any, Any]) -> str:
+def hint_for(sent: str | Mapping[Any, Any]) -> str:
     """Return the hint for a string or for the keys of a dict; "" if they need none."""
     texts = {"": sent} if isinstance(sent, str) else {f"{n}=": key for n, key in enumerate(sent)}
     found = [
@@ -46,4 +47,6 @@ def restored(value: Any, hint: str) -> Any:
         characters[at][int(index)] = chr(int(code, 16))
     for at, found in characters.items():
         keys[at] = "".join(found)
-    return keys[0] if isinstance(value, str) else dict(zip(keys, value.values(), strict=True))
+    if isinstance(value, str):
+        return keys[0]
+    return type(value)(zip(keys, value.values(), strict=True))

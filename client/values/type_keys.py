@@ -19,11 +19,11 @@ from pathlib import Path
 from types import GenericAlias, NoneType
 from typing import Annotated, Any, Literal, NewType, Union, get_args, get_origin
 
-from timeball.client.values.annotations import LISTS, MAPPINGS, expand, is_alias, members, parts
+from timeball.client.values.annotations import AS_DICT, LISTS, expand, is_alias, members, parts
 
 _MAX_SPELLINGS = 256
 """Each union within an annotation doubles their number."""
-_FAMILIES: dict[Any, type] = {**dict.fromkeys(LISTS, list), **dict.fromkeys(MAPPINGS, dict)}
+_FAMILIES: dict[Any, type] = {**dict.fromkeys(LISTS, list), **dict.fromkeys(AS_DICT, dict)}
 
 
 def keys_of(kind: Any) -> list[str]:

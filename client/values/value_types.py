@@ -7,17 +7,18 @@ import operator
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from types import NoneType, UnionType
+from types import GenericAlias, NoneType, UnionType
 from typing import Annotated, Any, Literal, NotRequired, Required, Union, get_args, get_origin
 
 import msgspec
 
 from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.messages import MAX_STORED_BYTES, TYPES_KEY, ResultTypes, split_result
+from timeball.client.runtime.containers import DICT_TYPES
 from timeball.client.values import codecs, numpy_values, pydantic_models
 from timeball.client.values.annotations import (
+    AS_DICT,
     LISTS,
-    MAPPINGS,
     SETS,
     Unresolved,
     expand,
@@ -46,7 +47,7 @@ from timeball.client.values.utc_offsets import with_offsets
 from timeball.client.values.zones import with_zones, zones_in
 
 _SIMPLE: frozenset[type] = frozenset({str, int, float, bool, NoneType})
-_JSON = (*_SIMPLE, Any, object, *LISTS, *MAPPINGS, Annotated, Literal, Union, UnionType)
+_JSON = (*_SIMPLE, Any, object, *LISTS, *AS_DICT, Annotated, Literal, Union, UnionType)
 _MAX_GUESSED_CLASSES = 4
 _MAX_GUESSES = 500
 IS_A = "it is a "
@@ -188,6 +189,8 @@ class ValueType:
             raise Altered("the value contains itself, or is nested too deep") from None
 
     def _adapt(self, strict: bool, value: Any, kind: Any) -> Any:
+        if isinstance(value, sentinel):  # Pydantic would get it, as of no other member of a union
+            return value
         if self._dumpers and (dump := self._dumper_of(value, kind)) is not None:
             return dumped(dump, value)
         if (codec := codecs.find(type(value))) is None:
@@ -318,11 +321,13 @@ def type_of(value: Any) -> ValueType | None:
 
 def _annotation_of(values: list[Any]) -> Any:
     """Return one annotation for all these values."""
-    kinds: dict[type, Any] = {kind: kind for kind in map(type, values)}
+    own = [each if type(each) is sentinel else type(each) for each in values]
+    kinds: dict[Any, Any] = {kind: kind for kind in own}
     if items := [item for each in values if type(each) is list for item in each]:
         kinds[list] = list[_annotation_of(items)]  # type: ignore[misc]
-    if items := [item for each in values if type(each) is dict for item in each.values()]:
-        kinds[dict] = dict[str, _annotation_of(items)]  # type: ignore[misc]
+    for cls in DICT_TYPES:
+        if items := [item for each in values if type(each) is cls for item in each.values()]:
+            kinds[cls] = GenericAlias(cls, (str, _annotation_of(items)))
     return _union_of(list(kinds.values()))
 
 

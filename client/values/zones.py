@@ -17,6 +17,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
+from timeball.client.runtime.containers import DICT_TYPES, SEQUENCE_TYPES, SET_TYPES
 from timeball.client.values import codecs
 from timeball.client.values.annotations import field_names
 
@@ -104,7 +105,7 @@ def _collect(values: Iterable[Any], moments: list[datetime | time]) -> None:
             _collect((*value, *value.values()), moments)
         elif isinstance(value, datetime | time):
             moments.append(value)
-        elif isinstance(value, set | frozenset):
+        elif isinstance(value, SET_TYPES):
             start = len(moments)
             _collect(value, moments)
             moments[start:] = sorted(moments[start:], key=str)  # the same order in each process
@@ -113,9 +114,9 @@ def _collect(values: Iterable[Any], moments: list[datetime | time]) -> None:
 
 
 def _parts_of(value: Any) -> Iterable[Any]:
-    if isinstance(value, dict):
+    if isinstance(value, DICT_TYPES):
         return (*value, *value.values())
-    if isinstance(value, list | tuple):
+    if isinstance(value, SEQUENCE_TYPES):
         return value
     if (codec := codecs.find(type(value))) is not None:
         return [codec.encode(value)] if codec.app else ()

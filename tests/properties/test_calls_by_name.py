@@ -12,6 +12,7 @@ from datetime import timedelta
 from random import Random
 
 import msgspec
+import pytest
 
 from support.auth_nodes import ADMIN, AuthNodes
 from support.drawn_types import Drawn, Types
@@ -142,6 +143,7 @@ async def check(nodes, client, seed, counts):
         raise
 
 
+@pytest.mark.filterwarnings("ignore:.*`ReadOnly`.*Pydantic")
 @virtual
 async def test_a_call_by_name_agrees_with_enqueue():
     nodes, counts = await AuthNodes().start(), Counter()

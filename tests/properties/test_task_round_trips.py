@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, ReadOnly, TypedDict
 from uuid import UUID
 
 import msgspec
@@ -32,7 +32,7 @@ from timeball.client import (
 )
 from timeball.client.testing import SyncVirtualCluster
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*`ReadOnly`.*Pydantic")]
 
 
 class Typed(NamedTuple):
@@ -72,6 +72,7 @@ class Renamed(pydantic.BaseModel):
     legacy_id: int = pydantic.Field(alias="id")
 
 
+MISSING = sentinel("MISSING")
 record_names = (f"Record{n}" for n in itertools.count())
 numbers = st.integers(-9, 9)
 texts = st.sampled_from(["", "red", "é", "YWJj", "2030-01-02", "1.10", str(UUID(int=1))])
@@ -103,13 +104,19 @@ def pair(left, right):
     return Typed(tuple[left.annotation, right.annotation], values, left.exact and right.exact)
 
 
-def mapping(inner, key):
-    values = st.dictionaries(key.values, inner.values, max_size=2)
-    return Typed(dict[key.annotation, inner.annotation], values, inner.exact)
+def mapping(inner, key, origin):
+    values = st.dictionaries(key.values, inner.values, max_size=2).map(origin)
+    return Typed(origin[key.annotation, inner.annotation], values, inner.exact)
 
 
-def optional(inner):
-    return Typed(inner.annotation | None, st.none() | inner.values, inner.exact)
+def open_dict(inner):
+    cls = TypedDict(next(record_names), {"id": ReadOnly[int]}, extra_items=inner.annotation)  # noqa: UP013
+    values = st.fixed_dictionaries({"id": numbers}, optional={"more": inner.values})
+    return Typed(cls, values, inner.exact)
+
+
+def optional(inner, absent):
+    return Typed(inner.annotation | absent, st.just(absent) | inner.values, inner.exact)
 
 
 def union(members):
@@ -140,11 +147,13 @@ def untyped(inner):
 
 
 def nested(inner):
+    keys = st.sampled_from([Typed(str, texts), LEAVES[0], LEAVES[5]])
     return st.one_of(
         st.builds(sequence, inner, st.sampled_from([list, Sequence, Iterable])),
         st.builds(pair, inner, inner),
-        st.builds(mapping, inner, st.sampled_from([Typed(str, texts), LEAVES[0], LEAVES[5]])),
-        st.builds(optional, inner),
+        st.builds(mapping, inner, keys, st.sampled_from([dict, frozendict])),
+        st.builds(open_dict, inner),
+        st.builds(optional, inner, st.sampled_from([None, MISSING])),
         st.builds(union, st.lists(inner, min_size=2, max_size=3)),
         st.builds(record, inner, st.sampled_from(["dataclass", "struct", "model"]), st.booleans()),
         st.builds(untyped, inner),

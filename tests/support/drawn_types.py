@@ -12,7 +12,7 @@ from decimal import Decimal
 from ipaddress import IPv6Address
 from pathlib import Path
 from random import Random
-from typing import Annotated, Any, Literal, NamedTuple, NotRequired, TypedDict, Union
+from typing import Annotated, Any, Literal, NamedTuple, NotRequired, ReadOnly, TypedDict, Union
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -121,6 +121,7 @@ OUTSIDE_MODELS = [
     (np.datetime64, [np.datetime64(NOON), np.datetime64("2030-01-31")], DATETIMES[1]),
     (np.ndarray, [np.eye(2), np.array(["a"])], [[[1], [2, 3]], [1, "a"], [None], {"shape": []}]),
 ]
+MISSING = sentinel("MISSING")
 WRONG = [None, True, 7, 1.5, "x", {}, [[], 1]]
 
 
@@ -181,11 +182,13 @@ class Types:
 
     def _dict(self, depth, in_model) -> Drawn:
         key, item = self._single(KEYS), self.draw(depth, in_model)
+        origin = self.random.choice([dict, Mapping, frozendict])
+        cls = dict if origin is Mapping else origin
         return Drawn(
-            self.random.choice([dict, Mapping])[key.kind, item.kind],
-            lambda: {each: item.value() for each in self._some(key.value)},
+            origin[key.kind, item.kind],
+            lambda: cls({each: item.value() for each in self._some(key.value)}),
             lambda: {str(each): item.written() for each in self._some(key.written)},
-            f"dict[{key.text}, {item.text}]",
+            f"{cls.__name__}[{key.text}, {item.text}]",
         )
 
     def _union(self, depth, in_model, other=None) -> Drawn:
@@ -200,11 +203,16 @@ class Types:
         )
 
     def _optional(self, depth, in_model) -> Drawn:
+        if not in_model and self.random.random() < 0.3:
+            written = functools.partial(self.random.choice, [{"$sentinel": "MISSING"}, "MISSING"])
+            return self._union(depth, in_model, Drawn(MISSING, lambda: MISSING, written, "MISSING"))
         return self._union(depth, in_model, Drawn(None, lambda: None, lambda: None, "None"))
 
     def _record(self, depth, in_model) -> Drawn:
         styles = ["dataclass", "model", "model", "aliased model", "typed dict", "named tuple"]
-        style = self.random.choice(styles + ([] if in_model else ["struct", "row", "attrs"]))
+        style = self.random.choice(
+            styles + ([] if in_model else ["struct", "row", "attrs", "open dict"])
+        )
         in_model = in_model or "model" in style
         first, second = self.draw(depth, in_model), self._single(HASHABLE)
         self._classes += 1
@@ -249,6 +257,8 @@ def _record_class(style: str, name: str, first: Any, second: Any, default: Any) 
         return msgspec.defstruct(name, fields, array_like=True)
     if style == "typed dict":
         return TypedDict(name, {"one": first, "the_other": NotRequired[second]})
+    if style == "open dict":
+        return TypedDict(name, {"one": ReadOnly[first]}, extra_items=second)
     body = {"__annotations__": {"one": first, "the_other": second}, "the_other": default}
     body["__module__"] = __name__
     if style == "named tuple":

@@ -12,7 +12,7 @@ them, so it never counts.
 
 from collections.abc import Iterable, Sequence
 from functools import partial
-from itertools import count, takewhile
+from itertools import chain, count, takewhile
 from typing import Any
 
 from timeball.client.durable.record.calls import DurableCall
@@ -25,7 +25,7 @@ from timeball.client.handlers.durable_methods import UNCHECKED_HASH
 from timeball.client.messages import Checkpoint, digest_of
 from timeball.client.messages.internal_records import EXACT, TRIED
 from timeball.client.values.hashes import Canonical, Hashes, canonical_hashes
-from timeball.client.values.record_defaults import earlier_forms
+from timeball.client.values.record_defaults import earlier_forms, without_new_types
 from timeball.client.values.task_aliases import under_all_names
 
 _PROMPT_FACTS = 16
@@ -128,7 +128,10 @@ class Arguments:
         if own.matches(stored):
             return True
         # A deploy may have given an argument's class a new field, which is no other call.
-        return any(call.hash(form) == earlier.call_hash for form in earlier_forms(inputs))
+        forms = earlier_forms(inputs)
+        if (released := without_new_types(inputs)) is not None:
+            forms = chain([released], forms, earlier_forms(released))
+        return any(call.hash(form) == earlier.call_hash for form in forms)
 
     def _note_dates(self, call: DurableCall, inputs: Sequence[Any], is_used: bool) -> None:
         given = call.scoped_name
@@ -151,7 +154,7 @@ class Arguments:
             self._add(call.name, dates)
 
     def _note_canonical(self, call: DurableCall, inputs: Sequence[Any]) -> None:
-        if hashes := canonical_hashes(inputs, partial(_hashes, call)):
+        if hashes := canonical_hashes(inputs, partial(_hashes, call), as_released=True):
             # A call's name cannot start with "$", so this key collides with none.
             self._add(f"${call.name}", [call.call_hash, *hashes])
 

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from timeball.client.durable.record.returned_classes import decode_returned, encode_returned
 from timeball.client.messages import TYPES_KEY, split_result
 from timeball.client.messages.internal_records import HANDLES_KEY
+from timeball.client.runtime.containers import DICT_TYPES, SEQUENCE_TYPES
 from timeball.client.values.bindings import IMMUTABLE, public_fields
 from timeball.client.values.value_types import ANY
 
@@ -46,7 +47,7 @@ class Snapshot:
     def __init__(self, arguments: Sequence[Any]) -> None:
         self._paths: dict[int, Path] = {id(each): (n,) for n, each in enumerate(arguments)}
         """By id. `_before` keeps the objects alive."""
-        self._before = [((n,), each, _content(each)) for n, each in enumerate(arguments)]
+        self._before = [((n,), each, _copy_of(each)) for n, each in enumerate(arguments)]
         room = _MAX_PARTS
         for path, _, content in self._before:  # which grows meanwhile
             if content is None or type(content) is set:
@@ -55,13 +56,13 @@ class Snapshot:
                 if type(part) not in IMMUTABLE and room and (own := id(part)) not in self._paths:
                     room -= 1
                     self._paths[own] = *path, key
-                    self._before.append((self._paths[own], part, _content(part)))
+                    self._before.append((self._paths[own], part, _copy_of(part)))
 
     def changes(self) -> Iterator[Changed]:
         for path, owner, before in self._before:
             is_builtin = type(owner).__module__ in ("builtins", "collections")
             try:
-                if change := self._difference(before, _content(owner)):
+                if change := self._difference(before, _copy_of(owner)):
                     yield Changed(path[0], is_builtin, {"path": _encode(list(path)), **change})
             except ValueError as error:
                 yield Changed(path[0], is_builtin, None, str(error))
@@ -115,7 +116,8 @@ def make_changes(arguments: Sequence[Any], changes: Sequence[Change]) -> None:
     def find(path: Any) -> Any:
         found: Any = arguments
         for key in _decode(path):
-            found = found[key] if isinstance(found, dict | list | tuple) else getattr(found, key)
+            has_items = isinstance(found, (*DICT_TYPES, *SEQUENCE_TYPES))
+            found = found[key] if has_items else getattr(found, key)
         return found
 
     def item(stored: dict[str, Any]) -> Any:
@@ -167,7 +169,7 @@ def _has_types(stored: Any) -> bool:
     return is_handle or split_result(stored)[1] is not None
 
 
-def _content(owner: Any) -> Any:
+def _copy_of(owner: Any) -> Any:
     """Return a shallow copy as a list, a set or a dict; None for a client."""
     try:
         # By `type`, because `isinstance` would evaluate a lazy object.
@@ -178,9 +180,11 @@ def _content(owner: Any) -> Any:
 
 @lru_cache(maxsize=1_024)
 def _copier_of(kind: type) -> Callable[[Any], Any]:
-    if issubclass(kind, list | tuple):
+    if issubclass(kind, SEQUENCE_TYPES):
         return list
-    return next((each for each in (set, dict) if issubclass(kind, each)), public_fields)
+    if issubclass(kind, DICT_TYPES):
+        return dict
+    return set if issubclass(kind, set) else public_fields
 
 
 def _differs(before: Any, after: Any) -> bool:

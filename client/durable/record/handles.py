@@ -11,6 +11,7 @@ import msgspec
 
 from timeball.client.messages import JobCreated
 from timeball.client.outbox import destination
+from timeball.client.runtime.containers import DICT_TYPES, SEQUENCE_TYPES
 from timeball.client.runtime.lazy_imports import imported_module
 from timeball.client.runtime.script_names import SCRIPT_FIELD, module_here, script_field
 from timeball.client.tasks.definition import Task
@@ -27,8 +28,8 @@ _seen: dict[tuple[str, str], Task[..., Any]] = {}
 def has_handles(value: object) -> bool:
     """Return whether a value needs `without_handles`."""
     # Subclasses are left out, because `_map` could not construct one such as a named tuple.
-    if type(value) in (list, tuple, dict):
-        items: Any = value.values() if isinstance(value, dict) else value
+    if type(value) in (*SEQUENCE_TYPES, *DICT_TYPES):
+        items: Any = value.values() if isinstance(value, DICT_TYPES) else value
         return any(isinstance(each, HANDLES) for each in items)
     return isinstance(value, HANDLES)
 
@@ -53,7 +54,7 @@ def task_of(job: TaskJob[Any] | SyncTaskJob[Any]) -> Task[..., Any] | None:
 
 
 def _map(convert: Callable[[Any], Any], items: Any) -> Any:
-    if isinstance(items, dict):
+    if isinstance(items, DICT_TYPES):
         return {key: convert(each) for key, each in items.items()}
     return type(items)(map(convert, items))
 

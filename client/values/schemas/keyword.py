@@ -10,12 +10,14 @@ from typing import Any
 
 import msgspec
 
+from timeball.client.runtime.containers import CONTAINER_TYPES
+
 KEYWORD = "x-python"
 Schema = dict[str, Any]
 
 PARSER_CHECKS = frozenset({"pattern", "minLength", "maxLength", "multipleOf"})
 """Beside `constraints` or a `core`, these keywords only approximate what the parser checks."""
-EMPTY_FACTORIES = (list, dict, set, frozenset, tuple, bytearray, str, int, float)
+EMPTY_FACTORIES = (*CONTAINER_TYPES, bytearray, str, int, float)
 """The factories of defaults that are known to return the same value each time."""
 
 

@@ -32,12 +32,15 @@ from timeball.client.values.annotations import (
     MAPPINGS,
     SETS,
     expand,
+    extra_items_of,
     fields_of,
     is_alias,
     is_typed_dict,
     members,
     parts,
+    required_keys,
 )
+from timeball.client.values.plain import SENTINEL_KEY
 from timeball.client.values.schemas.keyword import (
     EMPTY_FACTORIES,
     KEYWORD,
@@ -142,7 +145,7 @@ class TypeSchemas:
             schemas = [self.describe(each) for each in choices if each is not msgspec.UnsetType]
             return {"anyOf": schemas}
         if (fields := fields_of(kind)) is not None:
-            return self._record(cls, fields)
+            return self._record(cls, fields, extra_items_of(kind))
         if cls is tuple and (kind == tuple[()] or (args and args[-1] is not ...)):
             return _positions([self.describe(each) for each in args], len(args))
         if cls in SETS:
@@ -182,7 +185,7 @@ class TypeSchemas:
                 schema = _checked(schema, bare, _pydantic_schema(Annotated[(bare, *metadata)]))
         return schema
 
-    def _record(self, cls: Any, types: dict[str, Any]) -> Schema:
+    def _record(self, cls: Any, types: dict[str, Any], extra: Any) -> Schema:
         properties: dict[str, Schema] = {}
         config = getattr(cls, "__struct_config__", None)
         if config and config.tag_field:
@@ -202,7 +205,8 @@ class TypeSchemas:
                 del schema["maxItems"]
             return with_facts(schema, attributes=places)
         schema = {"type": "object", "properties": properties, "required": required}
-        schema["additionalProperties"] = False  # decoding would drop them
+        # Decoding would drop any others.
+        schema["additionalProperties"] = False if extra is None else self.describe(extra)
         if cls.__doc__ and not cls.__doc__.startswith(f"{cls.__name__}("):  # else it has defaults
             schema["description"] = " ".join(cls.__doc__.split())
         if config and config.omit_defaults:
@@ -227,10 +231,8 @@ def _fields(cls: Any, types: dict[str, Any]) -> Iterator[_Field]:
         defaults = cls._field_defaults
         yield from (_Field(name, name, defaults.get(name, NODEFAULT)) for name in types)
     elif is_typed_dict(cls):
-        for name, kind in types.items():  # `__required_keys__` overlooks a postponed annotation
-            marked = {Required: True, NotRequired: False}
-            is_required = marked.get(get_origin(kind), name in cls.__required_keys__)
-            yield _Field(name, name, NODEFAULT if is_required else msgspec.UNSET)
+        required = required_keys(cls)
+        yield from (_Field(x, x, NODEFAULT if x in required else msgspec.UNSET) for x in types)
     elif dataclasses.is_dataclass(cls):
         for field in dataclasses.fields(cls):
             given = (field.default, field.default_factory)
@@ -251,6 +253,8 @@ def _default(field: _Field, kind: Any, whole: Annotation) -> Schema:
     # A node derives keys and the debounce from defaults. Any other factory may vary, or have
     # effects.
     default = field.factory() if field.factory in EMPTY_FACTORIES else field.default
+    if isinstance(default, sentinel) and default not in members(kind):
+        return {}  # it could not be decoded
     with suppress(ValueError, TypeError):  # it cannot travel
         if default is not NODEFAULT and default is not msgspec.UNSET:
             return {"default": whole.encode_part(kind, default)}
@@ -295,6 +299,8 @@ def _single_value(kind: Any) -> Schema:
     if cls in _PARSED:
         parser, more = _PARSED[cls]
         return with_facts(msgspec.json.schema(cls) | more, type=parser)
+    if isinstance(kind, sentinel):
+        return {"type": "object", "const": {SENTINEL_KEY: kind.__name__}}
     if numpy_values.is_scalar_class(cls):
         return _numpy_scalar(cls)
     if isinstance(cls, type) and issubclass(cls, Enum):
