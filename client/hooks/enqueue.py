@@ -27,6 +27,7 @@ from timeball.client.definitions.named_limits import resolve_limits
 from timeball.client.definitions.sensitive import Masker, whole_strings
 from timeball.client.hooks.registry import AsyncCaller, Hook, call_blocking
 from timeball.client.messages import NewJob, Recurring
+from timeball.client.runtime.lazy_imports import load_registrations
 from timeball.client.runtime.running import EXECUTION
 
 PROPAGATORS: list[Callable[[dict[str, str]], None]] = []
@@ -79,7 +80,12 @@ class OutgoingCall(NamedTuple):
 def needs_preparing(*tasks: Any) -> bool:
     """Return False if `prepare` would not change the jobs of these tasks, which may be None."""
     for task in tasks:
-        if task is not None and task._hooks.before_enqueue:
+        if task is None:
+            continue
+        if not task._hooks.is_complete:
+            load_registrations()
+            task._hooks.is_complete = True
+        if task._hooks.before_enqueue:
             return True
     running = EXECUTION.get(None)
     if running is None:

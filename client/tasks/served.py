@@ -26,6 +26,7 @@ def tasks_in(given: Sequence[Task[..., Any] | App] | App) -> list[Task[..., Any]
     apps: list[App] = []
     if isinstance(given, App):
         given = [given]
+    load_definitions()  # a plain task may have its hooks and schedules in such a module too
     for each in given:
         if not isinstance(each, Task | App):
             raise TypeError(f"not a task: {each!r}; decorate it with @task, or use Worker.serve")

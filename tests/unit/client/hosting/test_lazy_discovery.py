@@ -78,6 +78,12 @@ def test_a_schedule_that_a_lazy_module_adds_is_declared(write):
     assert [job.name for job in served("lz_tasks:app")[2].jobs] == ["default.daily"]
 
 
+def test_a_module_that_is_not_loaded_is_no_proof_against_its_schedules(write):
+    write("lz_mail.py", MAIL)
+    write("lz_main.py", "lazy from lz_mail import send\nlazy import lz_heavy, lz_absent")
+    assert served("lz_main")[2].modules == ("lz_mail", "lz_main")
+
+
 def test_a_broken_lazy_module_stops_the_worker_by_name(write):
     write("lz_mail.py", MAIL + "1 / 0")
     write("lz_main.py", "lazy from lz_mail import send")
@@ -127,10 +133,11 @@ def test_a_worker_checks_annotations_when_it_starts(write, line, message):
         ship.enqueue(None)
 
 
-def test_an_enqueue_loads_its_hooks_and_no_other_tasks(write):
+@pytest.mark.parametrize("hooks", ["def deny(job): 1 / 0", "def deny(job, broken=1 / 0): ..."])
+def test_an_enqueue_loads_its_hooks_and_no_other_tasks(write, hooks):
     imports = "lazy import lz_hooks, lz_reports\n"
     write("lz_tasks.py", f"{HEAD}{imports}app = App('a')\n@app.task\ndef send(): ...")
-    write("lz_hooks.py", "from lz_tasks import app\n@app.before_enqueue\ndef deny(job): 1 / 0")
+    write("lz_hooks.py", f"from lz_tasks import app\n@app.before_enqueue\n{hooks}")
     write("lz_reports.py", "import lz_heavy, lz_tasks")
     send = importlib.import_module("lz_tasks").send
     with (
@@ -138,6 +145,12 @@ def test_an_enqueue_loads_its_hooks_and_no_other_tasks(write):
         SyncClient("http://127.0.0.1:1", timeout_ms=100) as client,
     ):
         send.submit(client)
+    # A failed import is tried again, or the next job would pass without its hook.
+    with (
+        pytest.raises(ZeroDivisionError),
+        SyncClient("http://127.0.0.1:1", timeout_ms=100) as client,
+    ):
+        send.submit_many(client, [()])
 
 
 @pytest.mark.parametrize("place", ["", "site-packages/"])
