@@ -129,9 +129,7 @@ class _TaskFactory:
         if CURRENT.get(None) is None or not asyncio.iscoroutine(coroutine):
             return self._create(loop, coroutine, options)
         parent = asyncio.current_task(loop)
-        # This comes first, because an eager factory runs the task before it returns.
-        tick = next(TICKS)
-        task = self._create(loop, contained := _Contained(coroutine), options)
+        contained = _Contained(coroutine)
         # A finalizer's task would look like a branch, which changes how a replay is judged.
         if parent is not None and not _is_in_finalizer():
             origin = ORIGINS.get(parent)
@@ -141,9 +139,10 @@ class _TaskFactory:
             if (family := FAMILIES.get(first := root() or parent)) is None:
                 family = FAMILIES[first] = TaskFamily()
             path = family.next_path(parent, origin)
-            ORIGINS[task] = TaskOrigin(root, ref(parent), tick, scope, path)
-            family.add(task)
+            contained.origin = TaskOrigin(root, ref(parent), next(TICKS), scope, path)
             contained.family = family
+        task = self._create(loop, contained, options)
+        contained.record(task)
         return task
 
     def _create(self, loop: asyncio.AbstractEventLoop, coroutine: Any, options: Any) -> Any:
@@ -170,6 +169,15 @@ class _Contained(Coroutine[Any, Any, Any]):
     def __init__(self, coroutine: Any) -> None:
         self._coroutine = coroutine
         self.family: TaskFamily | None = None
+        self.origin: TaskOrigin | None = None
+        """That of its task, until it has been recorded."""
+
+    def record(self, task: asyncio.Task[Any] | None) -> None:
+        """Add its task to `ORIGINS` and to its family, once."""
+        if task is not None and self.origin is not None and self.family is not None:
+            ORIGINS[task] = self.origin
+            self.family.add(task)
+            self.origin = None
 
     # Libraries and debuggers read attributes such as `cr_frame` from a task's coroutine.
     def __getattr__(self, name: str) -> Any:
@@ -195,6 +203,8 @@ class _Contained(Coroutine[Any, Any, Any]):
         self._coroutine.close()
 
     def _step(self, resume: Callable[..., Any], *arguments: Any) -> Any:
+        if self.origin is not None:  # an eager task runs before its constructor has returned
+            self.record(asyncio.current_task())
         if self.family is not None:
             # The sequencer releases the next outcome only once this count stands still.
             self.family.steps += 1

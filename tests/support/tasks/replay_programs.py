@@ -65,10 +65,13 @@ class Node(NamedTuple):
     name: str
     parts: tuple[Node, ...] = ()
     seconds: int = 0
+    is_eager: bool = False
+    """Whether its asyncio task, if it gets one, starts inside `create_task`."""
 
     def __repr__(self):
+        kind = f"eager {self.kind}" if self.is_eager else self.kind
         parts = list(self.parts) or ""
-        return f"<{self.kind} {self.name}{f' {self.seconds} s' if self.seconds else ''}{parts}>"
+        return f"<{kind} {self.name}{f' {self.seconds} s' if self.seconds else ''}{parts}>"
 
     def walk(self):
         yield self
@@ -79,9 +82,11 @@ class Node(NamedTuple):
 def random_program(seed: int) -> Node:
     rng, numbers = random.Random(seed), count()
     ((steps, limit_chance),) = rng.choices(list(SHAPES), SHAPES.values())
+    starts = random.Random(f"starts {seed}")
+    eager_chance = starts.choice([0, 0, 0.5, 1])
 
     def node(kind, *parts, seconds=0):
-        return Node(kind, f"n{next(numbers)}", parts, seconds)
+        return Node(kind, f"n{next(numbers)}", parts, seconds, starts.random() < eager_chance)
 
     def leaf(limits):
         if not limits and rng.random() < 0.08:
@@ -337,7 +342,9 @@ class Interpreter:
         elif node.kind in ("library", "event"):
             await self._join_unseen(node)
         elif node.parts:
-            await self._join(node.kind, [partial(self.perform, part) for part in node.parts])
+            parts = [partial(self.perform, part) for part in node.parts]
+            eager = [each for each, part in zip(parts, node.parts, strict=True) if part.is_eager]
+            await self._join(node.kind, parts, eager)
         else:
             self._world.point(node.name)
             await self._world.pass_patch(node.name)
@@ -360,19 +367,22 @@ class Interpreter:
         self.items.append(item)
         return outcome
 
-    async def _join(self, kind, parts) -> None:
+    async def _join(self, kind, parts, eager=()) -> None:
+        def start(part, create=asyncio.create_task):
+            return create(part(), eager_start=part in eager)
+
         if kind == "sequence":
             for part in parts:
                 await part()
         elif kind.endswith("gather"):
-            await asyncio.gather(*(part() for part in parts), return_exceptions=kind == "gather")
+            await asyncio.gather(*map(start, parts), return_exceptions=kind == "gather")
         elif kind == "shield":
-            await asyncio.shield(parts[0]())
+            await asyncio.shield(start(parts[0]))
         elif kind == "anyio shield":
             with anyio.CancelScope(shield=True):
                 await parts[0]()
         elif kind == "task":
-            await asyncio.create_task(parts[0]())
+            await start(parts[0])
         elif kind.endswith("anyio group"):
             async with _wrapped_if(kind, anyio.create_task_group()) as group:
                 for part in parts:
@@ -380,7 +390,7 @@ class Interpreter:
         elif kind.endswith("group"):
             async with _wrapped_if(kind, asyncio.TaskGroup()) as group:
                 for part in parts:
-                    group.create_task(part())
+                    start(part, group.create_task)
         else:
             try:
                 await parts[0]()
@@ -397,7 +407,7 @@ class Interpreter:
         async def is_as_stored(place: int, name: str) -> bool:
             return await self._run.checkpoint(f"{node.name} place {place}", _echo, name) == name
 
-        tasks = [asyncio.create_task(racer(part)) for part in node.parts]
+        tasks = [asyncio.create_task(racer(x), eager_start=x.is_eager) for x in node.parts]
         pending, found = set(tasks), []
         try:
             if node.kind == "as_completed race":
@@ -427,7 +437,7 @@ class Interpreter:
         with self._run.scope(node.name, passive=node.kind == "library"):
             async with asyncio.TaskGroup() as group:
                 for part in node.parts:
-                    group.create_task(helper(part))
+                    group.create_task(helper(part), eager_start=part.is_eager)
                 for _ in node.parts:
                     await ended.get()
 

@@ -77,6 +77,23 @@ async def test_an_exit_in_a_branch_fails_only_its_job(factory):
             await execution.result()
 
 
+@pytest.mark.parametrize("factory", SETTERS)
+async def test_branches_that_start_eagerly_are_replayed(factory):
+    async def body(run):
+        async def branch(name):
+            await run.checkpoint(f"first {name}", str.upper, name)
+            await run.sleep(f"nap {name}", HOUR if name == "a" else 2 * HOUR)
+            return await run.checkpoint(f"last {name}", str.upper, name)
+
+        branches = [asyncio.create_task(branch(name), eager_start=True) for name in "ab"]
+        return await asyncio.gather(*branches)
+
+    SETTERS[factory]()
+    async with started(body) as execution:
+        assert await execution.result() == ["A", "B"]
+        assert not (await execution.view()).warnings
+
+
 async def test_the_application_gets_back_the_factory_that_it_has_set():
     loop = asyncio.get_running_loop()
     async with started(lambda run: run.sleep("nap", timedelta(seconds=1))) as execution:
