@@ -3,6 +3,7 @@
     async task     its current `await` is cancelled, and raises an error that is both kinds
     main thread    a timer signal, which also ends system calls; tasks in processes run there
     other threads  an asynchronous exception, which arrives with the next Python instruction
+    without a GIL  the same if the thread is blocked; a running one checks itself (`probes`)
 
 The error is never raised while a thread is in Timeball's own code or holds a lock of `logging` or
 of an import. It waits until the thread has returned from there, or from a call of a C library.
@@ -30,9 +31,10 @@ from itertools import compress, starmap
 from operator import is_, methodcaller
 from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
 from typing import Any
+from weakref import ref
 
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.soft_timeout import sleeps
+from timeball.client.handlers.soft_timeout import probes, sleeps
 from timeball.client.runtime.running import SOFT_TIMEOUT
 
 log = logging.getLogger("timeball.worker")
@@ -46,7 +48,8 @@ _RESTART_NOTE = "soft_timeout_restart"
 IDLE_UNTIL_NOTE = "soft_timeout_idle_until"
 """By `time.monotonic`, when a run has last returned from idleness; infinite while it is idle."""
 _WARN_S = 1.0
-_PROTECTED = ("timeball.client.", "logging.", "importlib.")
+_PROTECTED = ("timeball.client.", "logging.", "importlib.", "weakref.", "_weakrefset.")
+"""The last two run callbacks, whose errors Python ignores, like those of `__del__`."""
 _CALLS_CHECKPOINT = ("ValueCall.create", "TransactionCall._call_function")
 """What these call is the task's own code again."""
 _SOCKET_READS = {("socket", "SocketIO.readinto"), ("ssl", "SSLSocket.read")}
@@ -123,7 +126,12 @@ def soft_timeout_stopped(context: ExecutionContext) -> Iterator[None]:
 
 
 class LimitedCoroutine:
-    """Awaits a coroutine, and raises `SoftTimeout` in it after `limit_ms`."""
+    """Awaits a coroutine, and raises `SoftTimeout` in it after `limit_ms`.
+
+    A `TaskGroup` or a time limit that has cancelled the task swallows the error that ends its
+    block, unless `Task.cancelling` counts another request. So while such a block cleans up, the
+    soft timeout's request stays counted, and the block's own error becomes a soft timeout too.
+    """
 
     def __init__(
         self, coroutine: Coroutine[Any, Any, Any], limit_ms: int, context: ExecutionContext
@@ -132,6 +140,10 @@ class LimitedCoroutine:
         self._limit_ms = limit_ms
         self._context = context
         self._cancelled = False
+        """Whether `Task.cancelling` counts its request."""
+        self._raised = False
+        self._earlier: ref[asyncio.CancelledError] | None = None
+        """The last cancellation that was not the soft timeout."""
 
     def __await__(self) -> Generator[Any, Any, Any]:
         task = asyncio.current_task()
@@ -141,10 +153,16 @@ class LimitedCoroutine:
         try:
             while True:
                 awaited = resume()
+                has_left_block = self._cancelled and self._raised and task.cancelling() == 1
                 try:
                     resume = partial(self._coroutine.send, (yield awaited))
                 except BaseException as error:  # noqa: BLE001 (the coroutine gets it)
+                    # A group that has raised its tasks' errors instead cancels the task again.
+                    if has_left_block and task.cancelling() == 1:
+                        self._raised = not isinstance(error, asyncio.CancelledError)
                     resume = partial(self._coroutine.throw, self._convert(error, task))
+                if has_left_block:
+                    self._withdraw(task)
         except StopIteration as returned:
             return returned.value
         except (SoftTimeout, asyncio.CancelledError) as error:
@@ -154,8 +172,12 @@ class LimitedCoroutine:
         finally:
             del resume  # it may have an error that refers to this frame
             self._timer.cancel()
-            if self._cancelled:
-                task.uncancel()
+            self._withdraw(task)
+
+    def _withdraw(self, task: asyncio.Task[Any]) -> None:
+        if self._cancelled:
+            self._cancelled = False
+            task.uncancel()
 
     def _cancel(self, task: asyncio.Task[Any]) -> None:
         if self._context.notes.get(_DEFERRALS_NOTE):
@@ -167,19 +189,30 @@ class LimitedCoroutine:
             self._cancelled = not self._context.is_interrupted and task.cancel()
 
     def _convert(self, error: BaseException, task: asyncio.Task[Any]) -> BaseException:
-        if not (self._cancelled and isinstance(error, asyncio.CancelledError)):
+        if not isinstance(error, asyncio.CancelledError):
             return error
-        self._cancelled = False
-        # `asyncio.timeout` and `TaskGroup` read this count, and would take the task for cancelled.
-        task.uncancel()
+        if self._raised or not self._cancelled:
+            self._earlier = ref(error)
+            return error
+        self._raised = True
         if self._context.is_interrupted:
+            self._withdraw(task)
             return error
+        earlier = self._earlier and self._earlier()
+        if task.cancelling() == 1 or self._context.suspending:
+            # `asyncio.timeout` and `TaskGroup` read the count, and would take it for cancelled.
+            self._withdraw(task)
+        elif type(earlier) is asyncio.CancelledError:
+            # A group raises the error that has ended its body, not the one that came later.
+            earlier.__class__ = _SoftCancellation
+            earlier.args = (_message(self._limit_ms),)
         _abandon_sync_call(self._coroutine)
         return _SoftCancellation(_message(self._limit_ms))
 
     def _replaces_soft_timeout(self, error: BaseException, task: asyncio.Task[Any]) -> bool:
         """Whether a library has caught the soft timeout, and raised a cancellation of its own."""
-        is_stopped = task.cancelling() or self._context.is_interrupted or self._context.suspending
+        is_cancelled = task.cancelling() > self._cancelled
+        is_stopped = is_cancelled or self._context.is_interrupted or self._context.suspending
         return isinstance(error.__context__, _SoftCancellation) and not is_stopped
 
 
@@ -235,13 +268,17 @@ class LimitedCall:
                 stack.enter_context(sleeps.redirected(self._sleep))
                 watch = self._watch
             # By this name, `handlers.threads` tells the thread from those of the handler.
-            threading.Thread(target=watch, name="soft-timeout", daemon=True).start()
+            # The variable keeps the object alive. Without a GIL, this thread would otherwise free
+            # it when the watcher ends, and a callback of `threading` would swallow the error.
+            watcher = threading.Thread(target=watch, name="soft-timeout", daemon=True)
+            watcher.start()
             try:
                 try:
                     self._caller = sys._getframe()
                     return function(**kwargs)
                 finally:
-                    self._caller = None
+                    with self._once:  # the watcher may be between its check and its error
+                        self._caller = None
                     _take_pending_exception()
             except SoftTimeout as error:
                 raise _Uncaught().with_traceback(error.__traceback__) from None
@@ -297,6 +334,8 @@ class LimitedCall:
         while frame is not None and frame is not self._caller:
             if frame is not innermost and frame.f_code.co_qualname in _CALLS_CHECKPOINT:
                 return self._caller is not None
+            if frame.f_code.co_name == "__del__":
+                return False
             module = f"{frame.f_globals.get('__name__')}."
             # A task may call another task like a function, and is then still in its own code.
             if module.startswith(_PROTECTED) and frame.f_code.co_qualname != "Task.__call__":
@@ -317,22 +356,40 @@ class LimitedCall:
         if not self._ends_in_time(_WARN_S) and not self._raised:
             self._warn(sys._current_frames().get(self.thread))
 
+    def _on_probe(self, frame: FrameType) -> None:
+        if self._left_s() or not self._is_in_task(frame) or not self._once.acquire(blocking=False):
+            return
+        first = not self._raised
+        self._raised = True
+        self._once.release()
+        if first:
+            raise self._error_at(frame)
+
     def _watch(self) -> None:
         wait_s = 0.0
         warned = False
+        seen_at = None
         blocked_at = None
-        while not (self._ended.wait(wait_s) or self._ends_in_time()):
-            wait_s = _RETRY_S
-            frame = sys._current_frames().get(self.thread)
-            with self._once:
-                if not self._raised and frame and self._is_in_task(frame):
-                    self._raised = _raise_in(self.thread, frame, self._error_at(frame))
-                    blocked_at = frame, frame.f_lasti
-            if self._raised:
-                break
-            if not warned and not self._left_s(_WARN_S):
-                warned = True
-                self._warn(frame)
+        with probes.probing(self.thread, self._on_probe) as probe:
+            while not (self._ended.wait(wait_s) or self._ends_in_time()):
+                wait_s = _RETRY_S
+                frame = sys._current_frames().get(self.thread)
+                if frame is None:
+                    continue
+                stands_still = sys._is_gil_enabled() or seen_at == (frame, frame.f_lasti)
+                if stands_still:
+                    with self._once:
+                        if not self._raised and self._is_in_task(frame):
+                            self._raised = _raise_in(self.thread, frame, self._error_at(frame))
+                            blocked_at = frame, frame.f_lasti
+                else:
+                    seen_at = frame, frame.f_lasti
+                    probe(frame.f_code)
+                if self._raised:
+                    break
+                if not warned and not self._left_s(_WARN_S):
+                    warned = True
+                    self._warn(frame)
         if blocked_at is not None and self._is_at(*blocked_at):
             _end_socket_read(blocked_at[0])
             if not self._ended.wait(_WARN_S) and self._is_at(*blocked_at) and not warned:

@@ -80,7 +80,9 @@ def redirected(sleep: Callable[[float], None]) -> Iterator[None]:
                 # A test may have patched `time.sleep` meanwhile, and its patch must stay.
                 vars(time).setdefault("sleep", real_sleep)
                 for name in _time_hooks():
-                    vars(time).pop(name, None)
+                    # Without a GIL, a thread may have just missed `sleep`, and ask for it next.
+                    if name != "__getattr__" or sys._is_gil_enabled():
+                        vars(time).pop(name, None)
                 _rebind(_PROXY, real_sleep)
 
 

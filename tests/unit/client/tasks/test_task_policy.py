@@ -7,6 +7,7 @@ import pickle
 import select
 import socket
 import sqlite3
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -311,6 +312,49 @@ def compute_in_event_loop():
     asyncio.run(main())
 
 
+@pytest.fixture(params=["as built", "as without a GIL"])
+def each_delivery(request, monkeypatch):
+    if request.param != "as built":
+        monkeypatch.setattr(sys, "_is_gil_enabled", lambda: False)
+
+
+@pytest.mark.usefixtures("each_delivery")
+def test_each_busy_thread_gets_its_own_soft_timeout():
+    def recurse(depth):
+        return depth if depth < 2 else recurse(depth - 1) + recurse(depth - 2)
+
+    def work(seconds):
+        end_s = time.monotonic() + seconds
+        while time.monotonic() < end_s:
+            recurse(8)
+        return "done"
+
+    def serve(is_late):
+        try:
+            limit = LimitedCall(20 if is_late else 600_000, "work")
+            return limit.run(work, {"seconds": 60 if is_late else 0.1})
+        except SoftTimeout:
+            return "interrupted"
+
+    with ThreadPoolExecutor(4) as pool:
+        assert list(pool.map(serve, [True, False] * 4)) == ["interrupted", "done"] * 4
+
+
+@pytest.mark.usefixtures("each_delivery")
+def test_a_soft_timeout_is_not_lost_in_a_finalizer():
+    class Slow:
+        def __del__(self):
+            threading.Event().wait(0.1)
+
+    def work():
+        Slow()
+        time.sleep(5)
+
+    with pytest.raises(SoftTimeout):
+        in_thread(work, 50)
+
+
+@pytest.mark.usefixtures("each_delivery")
 @pytest.mark.parametrize(
     "function",
     [compute, read_socket, lambda: time.sleep(600), lambda: sleep(600)],
@@ -320,6 +364,7 @@ def test_a_soft_timeout_is_raised_in_a_thread(function):
         in_thread(function, 100)
 
 
+@pytest.mark.usefixtures("each_delivery")
 def test_a_soft_timeout_leaves_an_event_loop_that_the_task_runs():
     with pytest.raises(SoftTimeout) as caught:
         in_thread(compute_in_event_loop, 500)
@@ -335,6 +380,7 @@ def test_a_soft_timeout_ends_a_sleep_that_another_module_has_imported():
 
 def test_other_code_keeps_the_original_sleep_during_and_after_a_soft_timeout(monkeypatch):
     monkeypatch.setattr(time, "clock", None, raising=False)  # as freezegun leaves it
+    in_thread(lambda: None, 600_000)  # without a GIL, the first one leaves `__getattr__`
     original, names = time.sleep, dir(time)
 
     def observe():
@@ -350,6 +396,7 @@ def test_other_code_keeps_the_original_sleep_during_and_after_a_soft_timeout(mon
     assert original.__name__ == "sleep"
 
 
+@pytest.mark.usefixtures("each_delivery")
 def test_a_soft_timeout_waits_until_a_thread_has_left_protected_code():
     written = []
 
@@ -368,6 +415,7 @@ def test_a_soft_timeout_waits_until_a_thread_has_left_protected_code():
     assert written == ["whole"]
 
 
+@pytest.mark.usefixtures("each_delivery")
 def test_a_soft_timeout_that_races_with_the_end_of_a_task_never_arrives_later():
     def work():
         end_s = time.monotonic() + 0.001
@@ -389,6 +437,7 @@ def test_a_soft_timeout_that_races_with_the_end_of_a_task_never_arrives_later():
         assert pool.submit(serve).result() == 0
 
 
+@pytest.mark.usefixtures("each_delivery")
 def test_a_thread_that_cannot_be_interrupted_is_logged(monkeypatch):
     monkeypatch.setattr(delivery, "_WARN_S", 0.01)
     blocked, warnings = threading.Lock(), []
