@@ -5,6 +5,7 @@ import os
 import threading
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Future
+from contextvars import Context
 from typing import Any
 
 from timeball.client.api.base import Forwarder
@@ -159,7 +160,11 @@ class _BackgroundLoop:
                 loop = asyncio.new_event_loop()
                 loop.call_soon(started.set_result, loop)
                 threading.Thread(
-                    target=_run_loop, args=(loop, started), name=BACKGROUND_THREAD, daemon=True
+                    target=_run_loop,
+                    args=(loop, started),
+                    name=BACKGROUND_THREAD,
+                    daemon=True,
+                    context=Context(),
                 ).start()
                 self._loop = started
         return self._loop.result()

@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
+from contextvars import Context
 from dataclasses import dataclass
 from typing import Any
 
@@ -160,7 +161,9 @@ def _start_thread(work: Callable[[], Coroutine[Any, Any, None]], *, is_daemon: b
             work().send(None)
 
     try:
-        threading.Thread(target=run, name="timeball-withdrawal", daemon=is_daemon).start()
+        threading.Thread(
+            target=run, name="timeball-withdrawal", daemon=is_daemon, context=Context()
+        ).start()
     except RuntimeError:  # the interpreter is exiting, or the process has too many threads
         return False
     return True

@@ -8,7 +8,11 @@ from django.core import checks
 
 from timeball.client.api import connection
 from timeball.client.runtime import django_project
+from timeball.client.runtime.child_processes import inherited
 from timeball.client.runtime.directory_layout import is_directory
+
+IN_TESTS = "timeball_django_tests"
+"""What `manage.py test` passes on to the processes of `--parallel`, which run no command."""
 
 
 class TimeballConfig(AppConfig):
@@ -20,6 +24,10 @@ class TimeballConfig(AppConfig):
 
     def ready(self) -> None:
         checks.register(_check_address)
+        if inherited(IN_TESTS):
+            from timeball.client.outbox.adapters.django_test_cases import treat_atomic_as_commit
+
+            treat_atomic_as_commit()
 
 
 def _check_address(**_: Any) -> Iterator[checks.CheckMessage]:

@@ -6,6 +6,7 @@ process that runs handlers. The context variables that the work sees stay those 
 
 import asyncio
 import functools
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
@@ -17,6 +18,7 @@ from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
 from timeball.client.handlers.context import CURRENT, ExecutionContext
 from timeball.client.handlers.durable_methods import INSIDE, SCOPE
 from timeball.client.handlers.exits import ORIGINS, TICKS
+from timeball.client.handlers.thread_contexts import context_to_inherit
 from timeball.client.handlers.thread_maskers import pass_masker_to, with_masker
 from timeball.client.runtime.running import IN_POOL, STARTERS, calling_execution
 from timeball.client.transport.scopes import current_loop
@@ -160,7 +162,10 @@ def observe_threads() -> None:
                     _STARTED[thread] = context.execution_id, context.token
         if not (IN_POOL.is_submitting or _is_own(thread)):
             pass_masker_to(thread)
-        start(thread)
+        if sys.flags.thread_inherit_context:
+            context_to_inherit(is_of_pool=IN_POOL.is_submitting).run(start, thread)
+        else:
+            start(thread)
 
     Thread.start = recording  # type: ignore[method-assign, assignment]
     ThreadPoolExecutor.submit = submitting  # type: ignore[method-assign, assignment]

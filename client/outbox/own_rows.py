@@ -14,6 +14,7 @@ import time
 from collections import deque
 from collections.abc import Hashable, Sequence
 from contextlib import closing
+from contextvars import Context
 from functools import partial
 from typing import Any
 
@@ -70,7 +71,9 @@ class _OwnRows:
 
     def start(self) -> None:
         try:
-            threading.Thread(target=self._run, name="timeball-own-rows", daemon=True).start()
+            threading.Thread(
+                target=self._run, name="timeball-own-rows", daemon=True, context=Context()
+            ).start()
         except RuntimeError:  # the process is exiting, or may have no more threads
             self._paused_until_s = time.monotonic() + _FAILED_S
             self.has_ended = True

@@ -12,6 +12,7 @@ import socket
 import threading
 import time
 from contextlib import closing
+from contextvars import Context
 from functools import lru_cache
 
 from timeball.client.api.connection import ConnectionSettings
@@ -66,7 +67,9 @@ class Relay:
         self._error = ""
         self._logged_s = -math.inf
         self._report_s = 0.0
-        self._thread = threading.Thread(target=self._run, name="timeball-outbox", daemon=True)
+        self._thread = threading.Thread(
+            target=self._run, name="timeball-outbox", daemon=True, context=Context()
+        )
         self._thread.start()
 
     def stop(self) -> None:

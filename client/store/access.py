@@ -15,7 +15,7 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from functools import cached_property, partial
 from typing import Any, Literal, NamedTuple
 
@@ -110,7 +110,9 @@ class _Threads:
                 self._active.add(first := self._waiting.popleft())
                 # A daemon, so that a store that hangs does not keep the process from exiting.
                 name = "timeball-store"
-                threading.Thread(target=self._run, args=(first,), name=name, daemon=True).start()
+                threading.Thread(
+                    target=self._run, args=(first,), name=name, daemon=True, context=Context()
+                ).start()
                 self._threads += 1
 
     def _run(self, attempt: StoreAttempt[Any]) -> None:

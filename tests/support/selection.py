@@ -90,6 +90,7 @@ TIERS = {
         *_of("integration/client/test_room_waits_live.py", "a_blocking_enqueue"),
         *_of("integration/client/test_held_gil.py", "a_call_of_three_leases"),
         *_of("integration/client/test_worker_surroundings.py", "no_job_of a_segmentation app_run"),
+        *_of("integration/client/test_jobs_of_threads.py", "a_shared_thread a_pool_of_processes"),
         "integration/client/test_keys_apart.py::test_jobs_of_one_key_never_overlap",
         *_in("integration/client", "worker_command worker_live worker_replacement worker_signals"),
         *_in("integration/cluster", "backup_live cluster_failures cluster_recover raft_tls"),

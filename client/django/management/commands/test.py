@@ -6,7 +6,9 @@ from typing import Any
 from django.apps import apps
 from django.core.management import find_commands, load_command_class
 
+from timeball.client.django.apps import IN_TESTS
 from timeball.client.outbox.adapters.django_test_cases import treat_atomic_as_commit
+from timeball.client.runtime.child_processes import passing_on
 from timeball.client.transport import guards
 
 
@@ -24,5 +26,5 @@ class Command(_replaced_command()):  # type: ignore[misc]
 
     def handle(self, *args: Any, **options: Any) -> Any:
         treat_atomic_as_commit()  # also for a test that means to reach a real cluster
-        with guards.forbidding():
+        with guards.forbidding(), passing_on(IN_TESTS, True):
             return super().handle(*args, **options)

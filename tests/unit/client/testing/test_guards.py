@@ -287,8 +287,12 @@ class Tests(TestCase):
                     transaction.set_rollback(is_rolled_back)
             assert len(list(client.jobs())) == 1
 
+class OtherTests(TestCase):
     def test_forgets(self):
-        SyncClient().create()
+        try:
+            SyncClient().create()
+        except AssertionError as error:
+            print("forgets:", type(error).__name__, flush=True)
 
     def test_means_it(self):
         with allow_real_cluster():
@@ -298,11 +302,14 @@ class Tests(TestCase):
 
 
 @pytest.mark.slow
-def test_django_fails_a_test_that_forgot_its_cluster(real, tmp_path):
+@pytest.mark.parametrize("processes", [1, 2])
+def test_django_fails_a_test_that_forgot_its_cluster(real, tmp_path, processes):
     for name, text in DJANGO_PROJECT.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-    output = run_tests(tmp_path, "-m", "django", "test", "--settings=settings")
-    for text in ("project's own command", "FAIL: test_forgets", "FAILED (failures=1)"):
+    output = run_tests(
+        tmp_path, "-m", "django", "test", "--settings=settings", f"--parallel={processes}"
+    )
+    for text in ("project's own command", "forgets: RealClusterForbidden", "Ran 3 tests", "OK"):
         assert text in output, output
     assert real.requests == 1
