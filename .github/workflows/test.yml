@@ -26,6 +26,27 @@ jobs:
       # The runner's image has Chrome.
       - run: .ci/run
 
+  free-threaded:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    env:
+      # Otherwise an extension module that has not declared its support would enable the GIL.
+      PYTHON_GIL: "0"
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15t"
+      - run: python -m venv .venv
+      - run: .venv/bin/python -m pip install --constraint constraints.txt '.[test]'
+      - run: >-
+          .venv/bin/python -P -m pytest --timeout 600 --tier quick tests/unit/client
+      - run: >-
+          .venv/bin/python -P -m pytest --timeout 600
+          tests/integration/client/test_worker_live.py tests/integration/client/test_jobs_of_threads.py
+
   macos:
     strategy:
       fail-fast: false

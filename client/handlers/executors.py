@@ -232,7 +232,7 @@ class Mailbox:
 
     def pending(self) -> list[tuple[Callable[..., object], tuple[Any, ...]]]:
         """List the calls that the loop has not made yet, with their arguments; from any thread."""
-        return list(self._calls)
+        return list(self._calls.copy())  # without a GIL, only the copy is one step
 
     def _drain(self) -> None:
         self._woken = False  # first, so that a call that arrives during the drain is not missed
