@@ -7,6 +7,7 @@ in that state is made at once, so that the cluster gives the result or the error
 import copy
 import sys
 from collections.abc import Awaitable, Callable, Mapping
+from contextvars import ContextVar
 from typing import Any
 
 from timeball.client.api.client import Client
@@ -20,13 +21,19 @@ from timeball.client.values.value_types import encode_message
 
 Change = Callable[[], Awaitable[Any]]
 
+_postponed: ContextVar[dict[tuple[str, bool], Callable[[], bool]]] = ContextVar("postponed")
+"""Says whether a change of the caller's transaction still waits, by id and whether it is a cancel.
+
+A handle cannot keep this, because a program may make a new one for each call.
+"""
+
 
 class HandleChanges:
-    """The changes of one handle, whose client is `client`."""
+    """The changes of one job or workflow, by a handle whose client is `client`."""
 
-    def __init__(self, client: object, handle: object) -> None:
+    def __init__(self, client: object, target_id: str) -> None:
         self._is_async = isinstance(client, Client)
-        self._kept = vars(handle)
+        self._id = target_id
         self._transactions: Any = None
 
     async def must_wait(self, is_changeable: Callable[[], Awaitable[bool]]) -> bool:
@@ -44,7 +51,7 @@ class HandleChanges:
         except NotCommitted:  # the job's own enqueue waits for the commit, and comes first
             return True
 
-    async def postpone(self, what: str, change: Change) -> None:
+    async def postpone(self, what: str, change: Change, *, is_cancel: bool = False) -> None:
         """Make a change at the commit. Call it only if it `must_wait`."""
         from asgiref.sync import async_to_sync, sync_to_async
 
@@ -61,7 +68,12 @@ class HandleChanges:
             is_waiting = await sync_to_async(at_commit)(lambda: async_to_sync(explained)())
         else:
             is_waiting = at_commit(lambda: run_sync(explained()))
-        self._kept["has_change"] = is_waiting
+        # Whatever ends the wait of a change also ends that of all later ones.
+        postponed = _postponed.get({})
+        if not (postponed and next(iter(postponed.values()))()):
+            _postponed.set(postponed := {})
+        if not _is_postponed(self._id, is_cancel=is_cancel):
+            postponed[self._id, is_cancel] = is_waiting
 
     async def postpone_message(
         self, recipient: str, message: Mapping[str, Any], send: Callable[..., Awaitable[Any]]
@@ -76,10 +88,20 @@ class HandleChanges:
         )
 
 
-def refuse_wait_for_own_commit(handle: object, wait_ms: Duration) -> None:
+def _is_postponed(target_id: str, *, is_cancel: bool) -> bool:
+    is_waiting = _postponed.get({}).get((target_id, is_cancel))
+    return is_waiting is not None and is_waiting()
+
+
+def is_cancelled_at_commit(target_id: str) -> bool:
+    """Return whether the caller's open transaction has cancelled a job."""
+    return _is_postponed(target_id, is_cancel=True)
+
+
+def refuse_wait_for_own_commit(target_id: str, wait_ms: Duration) -> None:
     """Raise RuntimeError for a wait whose job may need a change that comes only after it."""
-    has_change = vars(handle).get("has_change")
-    if has_change is not None and has_change() and duration_ms(wait_ms, "wait_ms"):
+    has_change = is_cancelled_at_commit(target_id) or _is_postponed(target_id, is_cancel=False)
+    if has_change and duration_ms(wait_ms, "wait_ms"):
         raise RuntimeError(
             "this handle's cancel, move or message takes effect only when the transaction commits, "
             "so wait for the result after atomic(). To act at once, call the method of "

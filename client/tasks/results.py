@@ -54,6 +54,7 @@ from timeball.client.outbox.destination import (
     RowRefused,
     Unsent,
     check_storable,
+    is_cancelled_at_commit,
     is_undecided,
     reading_client,
     refuse_wait_for_own_commit,
@@ -248,7 +249,7 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
             )
         if "read" not in vars(self):
             raise ValueError("this copy has no client: use task.result(client, execution_id)")
-        refuse_wait_for_own_commit(self, wait_ms)
+        refuse_wait_for_own_commit(self.execution_id, wait_ms)
         return vars(self)["read"](self.execution_id, wait_ms=wait_ms)
 
     async def _call(self, method: str, /, **options: Any) -> Any:
@@ -264,6 +265,12 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
         read = facts.Read(self.id, "state", str)
         with facts.by_handle():
             return await facts.remembered(read, partial(self._read_state, **freshness))
+
+    async def _state_for_caller(self) -> JobState:
+        """A transaction sees its own cancel. A running job goes on until the commit."""
+        state = await self._state()
+        is_waiting = state in _UNFINISHED and state != "running"
+        return "cancelled" if is_waiting and is_cancelled_at_commit(self.execution_id) else state
 
     async def _read_state(self, **freshness: Any) -> JobState:
         try:
@@ -312,11 +319,15 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
         self, what: str, states: Collection[str], change: Callable[[], Awaitable[bool]]
     ) -> bool:
         """Make a change that needs one of these states: now, or when Django's `atomic()` ends."""
-        changes = HandleChanges(vars(self).get("client"), self)
+        changes = HandleChanges(vars(self).get("client"), self.execution_id)
         if not await changes.must_wait(partial(self._is_in, states)):
             return await change()
-        await changes.postpone(f"the {what} of job {self.execution_id}", change)
-        return True
+        was_cancelled = is_cancelled_at_commit(self.execution_id)
+        is_cancel = what == "cancel"
+        if is_cancel or not was_cancelled:  # a second cancel may add `force`
+            described = f"the {what} of job {self.execution_id}"
+            await changes.postpone(described, change, is_cancel=is_cancel)
+        return not was_cancelled
 
     async def _cancel(self, force: bool) -> bool:
         # The id is read late, because the job of an open transaction may have none yet.
@@ -385,7 +396,7 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
 
     async def _send(self, **message: Any) -> MessageSent:
         send = partial(self._call, "send_message")
-        changes = HandleChanges(vars(self).get("client"), self)
+        changes = HandleChanges(vars(self).get("client"), self.execution_id)
         if await changes.must_wait(partial(self._is_in, _UNFINISHED)):
             return await changes.postpone_message(self.execution_id, message, send)
         sent: MessageSent = await send(**message)
@@ -397,7 +408,7 @@ class SyncTaskJob[T](_BoundJob, SyncAsking, frozen=True):
 
     def state(self) -> JobState:
         """Return the state. `scheduled` waits for its time or a worker, `retry` to run again."""
-        return run_sync(self._state())
+        return run_sync(self._state_for_caller())
 
     def progress(self) -> Any:
         """Return what the latest attempt last passed to `progress`; None if nothing."""
@@ -569,7 +580,7 @@ class TaskJob[T](_BoundJob, Asking, frozen=True):
 
     async def state(self) -> JobState:
         """Like `SyncTaskJob.state`."""
-        return await self._state()
+        return await self._state_for_caller()
 
     async def progress(self) -> Any:
         """Like `SyncTaskJob.progress`."""

@@ -128,7 +128,7 @@ class _Run:
         return await self._state(consistency="strong") == "running"
 
     async def _cancel(self, force: bool) -> bool:
-        changes = destination.HandleChanges(self._client, self)
+        changes = destination.HandleChanges(self._client, self.workflow_id)
         if not await changes.must_wait(self._is_running):
             return await self._cancel_now(force)
         what = f"the cancel of workflow {self.workflow_id}"
@@ -145,7 +145,7 @@ class _Run:
             return False
 
     def _result(self, wait_ms: Duration) -> Any:
-        destination.refuse_wait_for_own_commit(self, wait_ms)
+        destination.refuse_wait_for_own_commit(self.workflow_id, wait_ms)
         return self._read(self.id, wait_ms=wait_ms)
 
     async def _retry(self) -> WorkflowChanged:
@@ -155,7 +155,7 @@ class _Run:
         return changed
 
     async def _send(self, step: str, **message: Any) -> MessageSent:
-        changes = destination.HandleChanges(self._client, self)
+        changes = destination.HandleChanges(self._client, self.workflow_id)
         if not await changes.must_wait(partial(self._has_unfinished_job, step)):
             return await self._send_now(step, **message)
         recipient = await self._execution_of(step)

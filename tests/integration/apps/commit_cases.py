@@ -535,6 +535,29 @@ class ChangingByHandle(Case):
             answers = [test.Client().get(each).text for each in (f"{url}&fail", url, url)]
         assert answers == ["True", "True", "False"]
 
+    def test_transaction_sees_its_own_cancel_through_any_handle(self):
+        with RecordingCluster():
+            job = confirm.with_options(delay=HOUR).enqueue("ann")
+            with atomic():
+                with rolled_back():
+                    job.cancel()
+                assert (job.state(), job.reschedule(delay=HOUR)) == ("scheduled", True)
+                assert job.cancel()
+                other = confirm.job(job.id)
+                assert (other.state(), other.reschedule(delay=HOUR)) == ("cancelled", False)
+                assert (other.run_now(), other.cancel()) == (False, False)
+            assert job.state() == "cancelled"
+
+    def test_wait_for_a_changed_job_is_refused_through_any_handle(self):
+        with SyncVirtualCluster(tasks=app, patience_s=100):
+            job, unchanged = approval.enqueue(), approval.enqueue()
+            unchanged.send_message("decision", ["no"])
+            with atomic():
+                approval.job(job.id).send_message("decision", ["yes"])
+                self.assertRaisesRegex(RuntimeError, "after atomic", approval.job(job.id).result)
+                assert unchanged.result() == ["no"]
+            assert job.result() == ["yes"]
+
     def test_job_of_the_same_transaction_can_be_cancelled(self):
         with RecordingCluster():
             with atomic():
