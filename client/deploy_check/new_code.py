@@ -5,6 +5,7 @@ missing task is an error only if the job seems to be this program's: by its task
 module or queue. A *verdict* is a problem that was found, so None means that there is none.
 """
 
+import sys
 from collections.abc import Sequence
 from typing import Any
 
@@ -119,14 +120,19 @@ class NewCode:
                 "jobs there, or keep a worker for them",
             )
         missing = "the new code has no such task"
-        if app or name.rpartition(".")[0] in self._modules:
+        elsewhere = f"{missing}; keep it, or name its module too if other workers run it"
+        module = name.rpartition(".")[0]
+        is_unloaded = module and module not in self._modules and module not in sys.modules
+        if app and is_unloaded and queue not in self._queues:
+            return Verdict("warning", elsewhere)  # another service may have the same app
+        if app or module in self._modules:
             return Verdict("error", f"{missing}; keep it, or list its name in another's aliases")
         if queue not in self._queues:
             return None
         return Verdict(
             # Apps may share a queue with other programs, so there the task may be another's.
             "error" if queue in self._queues_without_app else "warning",
-            f"{missing}; keep it, or name its module too if other workers run it",
+            elsewhere,
         )
 
 

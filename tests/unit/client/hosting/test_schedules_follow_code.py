@@ -204,6 +204,24 @@ async def test_failed_import_stops_nothing(shop, monkeypatch, tmp_path):
     assert await shop.states() == {"a.bill": "active"}
 
 
+async def test_prune_names_the_schedule_that_outlives_its_task(shop):
+    await shop.work(shop.release(module=MISSING_MODULE), 0)
+    results = await Deploy(Discovered(shop.release(None)), prune=True).send(shop.api)
+    [kept] = [x for x in results if x.status == "undeclared"]
+    assert kept.detail.endswith("`timeball job cancel --name a.bill`")
+
+
+@pytest.mark.parametrize(
+    ("queue", "module", "severity"),
+    [("b", MISSING_MODULE, "warning"), ("a", MISSING_MODULE, "error"), ("b", __name__, "error")],
+)
+async def test_check_fails_for_no_job_that_may_be_another_services(shop, queue, module, severity):
+    await shop.work(old := shop.release(queue, None, name=f"{module}.bill"), 0)
+    await old[1].submit(shop.api)
+    _, [finding] = await shop.check(shop.release(None))
+    assert finding.startswith(f"{severity}: the new code has no such task")
+
+
 async def test_check_names_the_remedy_for_the_schedule_of_a_deleted_module(shop):
     await shop.work(shop.release(module=MISSING_MODULE), 0)
     stopping, [error] = await shop.check(new := shop.release(None))
