@@ -36,11 +36,6 @@ def _of_client(*prefixes):
     return [f"unit/client/{prefix}" for prefix in prefixes]
 
 
-_SHARES = (
-    "unit/cluster/archive/test_shared_resources.py"
-    "::test_only_the_queue_that_uses_up_a_resource_is_refused"
-)
-
 TIERS = {
     # These need only the extra `test`, and no program but Python and make.
     "quick": (
@@ -76,7 +71,6 @@ TIERS = {
         *_in("unit/cluster/api/endpoints", "http_numbers"),
         *_in("unit/cluster/archive", "archive_retention archive_search state_archived_letters"),
         *_in("unit/cluster/archive", "shared_resources"),
-        *(f"{_SHARES}[{row}]" for row in ("memory", "keys", "dead letters in the archive")),
         *_in("unit/cluster/state", "transitions"),
         *_in("simulation", "simulation_loop simulation_stalled_follower limit_ledger"),
         "simulation/test_simulation_liveness.py::test_jobs_finish",
@@ -107,7 +101,7 @@ TIERS = {
             "only_a_directory twenty_processes idle_client newer_client long_path settings_apply",
         ),
         *_of("integration/directory/test_directory_node.py", "node_of_a_deleted_directory_ack"),
-        *_of("integration/directory/test_lazy_imports.py", "a_replay a_worker"),
+        *_of("integration/directory/test_lazy_programs.py", "a_replay a_worker"),
         *_of("integration/directory/test_program_workers.py", "worker_outlives"),
         *_of("integration/directory/test_script_names.py", "namesake"),
         *_of("integration/directory/test_small_products.py", "readme_example"),
@@ -133,11 +127,6 @@ TIERS = {
         *_of("raft/test_raft_scenarios.py", "every_set_of_one_way_cuts damage_to_any_file"),
         "integration/deployment/test_checklist.py::test_an_outage_of_all_nodes",
         "compatibility/golden/test_golden.py::test_tracked_state_size",
-        _SHARES,
-        *_of(
-            "unit/cluster/archive/test_shared_resources.py",
-            "a_running_job_waits_for_room_in_another_queue[keys]",
-        ),
         *_of("compatibility/live_data/test_generated_tasks.py", "1000_ 300_"),
         "unit/client/agents/test_deploys.py::test_an_incompatible_deploy_fails_until",
         "unit/client/agents/test_langgraph.py::test_200_turns",
