@@ -27,6 +27,9 @@ ZONES_HINT = "zones:"
 """Begins a type hint with zones as JSON. Release 0.25 refuses it, so no payload has it."""
 _WITHOUT_TIMES = frozenset({str, int, float, bool, bytes, type(None)})
 
+type _Coded = tuple[Any, codecs.Codec, Any, list[datetime | time]]
+"""An object with a codec of the application, that codec, what it encodes, and the times in that."""
+
 
 class UnknownZone(ValueError):
     """This machine lacks a zone that the sender has."""
@@ -35,7 +38,7 @@ class UnknownZone(ValueError):
 def zones_in(value: Any) -> dict[str, list[str]]:
     """Return the zones within a value that can be sent; nothing if it has no `ZoneInfo`."""
     zones = {}
-    for offset, moments in _by_offset(value).items():
+    for offset, moments in _by_offset(value, []).items():
         names = list(map(_zone_of, moments))
         if any(names):
             zones[offset] = names[:1] if len(set(names)) == 1 else names
@@ -52,7 +55,8 @@ def with_zones(value: Any, zones: Zones) -> Any:
     if not zones:
         return value
     replacements: dict[int, Any] = {}
-    found = _by_offset(value)  # it keeps alive what a codec has created, so that no id is reused
+    coded: list[_Coded] = []
+    found = _by_offset(value, coded)  # both keep alive what a codec creates, so no id is reused
     for offset, moments in found.items():
         names = list(zones.get(offset, ()))
         if len(names) == 1:
@@ -62,8 +66,16 @@ def with_zones(value: Any, zones: Zones) -> Any:
             for moment, name in zip(moments, names, strict=True):
                 if name and not _zone_of(moment):
                     replacements[id(moment)] = _in_zone(moment, name)
-    # `deepcopy` takes what its memo has for an id as the copy, at any depth.
-    return copy.deepcopy(value, replacements) if replacements else value
+    if not replacements:
+        return value
+    # `deepcopy` takes what its memo has for an id as the copy, at any depth. Only its codec may
+    # create an object that has one: it may be a shared instance, or hold a lock.
+    for original, codec, encoded, moments in coded:
+        if any(id(moment) in replacements for moment in moments):
+            replacements[id(original)] = codec.decode(copy.deepcopy(encoded, replacements))
+        else:
+            replacements[id(original)] = original
+    return copy.deepcopy(value, replacements)
 
 
 def _in_zone(moment: datetime | time, name: str) -> datetime | time:
@@ -83,9 +95,9 @@ def _zone_of(moment: datetime | time) -> str:
     return (moment.tzinfo.key or "") if isinstance(moment.tzinfo, ZoneInfo) else ""
 
 
-def _by_offset(value: Any) -> dict[str, list[datetime | time]]:
+def _by_offset(value: Any, coded: list[_Coded]) -> dict[str, list[datetime | time]]:
     moments: list[datetime | time] = []
-    _collect((value,), moments)
+    _collect((value,), moments, coded)
     found: dict[str, list[datetime | time]] = {}
     for moment in moments:
         if moment.tzinfo is not None or isinstance(moment, time):
@@ -93,24 +105,29 @@ def _by_offset(value: Any) -> dict[str, list[datetime | time]]:
     return found
 
 
-def _collect(values: Iterable[Any], moments: list[datetime | time]) -> None:
+def _collect(values: Iterable[Any], moments: list[datetime | time], coded: list[_Coded]) -> None:
     """Add the datetimes and times within the values. Most calls pay for this, so JSON is first."""
     for value in values:
         kind = type(value)
         if kind in _WITHOUT_TIMES:
             continue
         if kind is list:
-            _collect(value, moments)
+            _collect(value, moments, coded)
         elif kind is dict:
-            _collect((*value, *value.values()), moments)
+            _collect((*value, *value.values()), moments, coded)
         elif isinstance(value, datetime | time):
             moments.append(value)
         elif isinstance(value, SET_TYPES):
             start = len(moments)
-            _collect(value, moments)
+            _collect(value, moments, coded)
             moments[start:] = sorted(moments[start:], key=str)  # the same order in each process
-        else:
-            _collect(_parts_of(value), moments)
+        elif (codec := codecs.find(kind)) is None:
+            _collect(_parts_of(value), moments, coded)
+        elif codec.app:
+            start = len(moments)
+            encoded = codec.encode(value)
+            _collect((encoded,), moments, coded)
+            coded.append((value, codec, encoded, moments[start:]))  # inner objects come first
 
 
 def _parts_of(value: Any) -> Iterable[Any]:
@@ -118,7 +135,5 @@ def _parts_of(value: Any) -> Iterable[Any]:
         return (*value, *value.values())
     if isinstance(value, SEQUENCE_TYPES):
         return value
-    if (codec := codecs.find(type(value))) is not None:
-        return [codec.encode(value)] if codec.app else ()
     # A private field that does not travel, such as a cache, may refer back to the record.
     return [getattr(value, name, None) for name in field_names(type(value)) or () if name[0] != "_"]

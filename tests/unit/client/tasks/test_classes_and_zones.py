@@ -2,6 +2,7 @@
 
 import enum
 import itertools
+import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta, timezone
@@ -236,3 +237,27 @@ def test_an_edited_argument_keeps_its_own_offset_and_an_unknown_zone_is_named():
     headers = {"timeball-zones": '{"at": {"+0100": ["Mars/Olympus"]}}'}
     with pytest.raises(InvalidArguments, match="Mars/Olympus"):
         remind._arguments_in(payload | {"headers": headers})
+
+
+def test_only_its_codec_creates_an_object_beside_a_zone_or_with_one():
+    class Currency:
+        pass
+
+    class Calendar:
+        def __init__(self, start):
+            self.start = start
+            self.lock = threading.Lock()
+
+    euro = Currency()
+    shop = App("zones-and-codecs")
+    shop.codec(Currency, lambda _: "EUR", lambda _: euro)
+    shop.codec(Calendar, lambda calendar: calendar.start, Calendar)
+
+    @shop.task(name="check")
+    def check(first: tuple[datetime, Currency], second: Calendar) -> list[bool]:
+        return [first[0].tzinfo is BERLIN, first[1] is euro, second.start.tzinfo is BERLIN]
+
+    with RecordingCluster(tasks=shop) as cluster:
+        job = check.enqueue((NINE, euro), Calendar(NINE))
+        cluster.run_due()
+        assert job.result() == [True, True, True]
