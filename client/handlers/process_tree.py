@@ -23,6 +23,7 @@ from typing import Any, NoReturn
 
 from timeball.client.runtime.mistakes import end_postponing_threads
 
+_PF_EXITING = 4
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 _PR_GET_CHILD_SUBREAPER = 37
@@ -166,7 +167,7 @@ def reap_orphans() -> None:
         return
     end_postponing_threads()  # an enqueue before `app.run()` may have left one
     # A fork copies only the calling thread, so the worker would lose any others.
-    if threading.active_count() > 1:
+    if _count_threads() > 1:
         return
     # The child could not wait for the program's earlier subprocesses. One in another session, as a
     # directory's node is, has been detached.
@@ -181,6 +182,17 @@ def reap_orphans() -> None:
     os.setsid()  # else a terminal's Ctrl-C would arrive twice
     _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # it is killed when its parent ends
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _count_threads() -> int:
+    """Unlike `threading`, this knows the threads of C libraries, such as Polars' or CUDA's."""
+    count = 0
+    for thread in Path("/proc/self/task").glob("*"):
+        with contextlib.suppress(OSError):  # it has just ended
+            flags = int((thread / "stat").read_bytes().rpartition(b")")[2].split()[6])
+            if not flags & _PF_EXITING:  # a joined thread stays listed for a moment
+                count += 1
+    return count or threading.active_count()  # /proc may be missing
 
 
 def _is_in_own_session(pid: int) -> bool:

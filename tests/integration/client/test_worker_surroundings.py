@@ -81,7 +81,15 @@ def orphan():
 def wait_for_earlier():
     return kept[0].wait()
 
+@task
+def has_earlier_threads():
+    return set(kept) <= set(os.listdir("/proc/self/task"))
+
 if __name__ == "__main__":
+    if os.path.exists("native"):  # a thread that Python does not know, as in Polars' pool
+        libc = ctypes.CDLL(None)
+        libc.pthread_create(ctypes.byref(ctypes.c_void_p()), None, libc.pause, None)
+        kept += os.listdir("/proc/self/task")
     if os.path.exists("embedded"):
         with app.running():
             time.sleep(600)
@@ -193,3 +201,9 @@ async def test_app_run_as_process_1_can_wait_for_an_earlier_subprocess(project):
     (project.directory / "earlier").touch()
     await project.run("worker tasks", (*LIKE_PROCESS_1, *AS_SCRIPT))
     assert await project.result(await project.call("wait_for_earlier")) == 5
+
+
+async def test_app_run_as_process_1_keeps_the_threads_of_a_c_library(project):
+    (project.directory / "native").touch()
+    await project.run("worker tasks", (*LIKE_PROCESS_1, *AS_SCRIPT))
+    assert await project.result(await project.call("has_earlier_threads")) is True
