@@ -55,6 +55,7 @@ from timeball.client.testing.dormancy import has_ended
 from timeball.client.testing.flask_rows import FlaskRows
 from timeball.client.testing.inline_calls import call_async, call_blocking
 from timeball.client.testing.inline_node import InlineNode
+from timeball.client.testing.inline_waits import InlineWaits
 from timeball.client.testing.lifespan import Lifespan
 from timeball.client.testing.loops import TaskLoop
 from timeball.client.testing.replay_check import ReplayChecks
@@ -112,6 +113,7 @@ class InlineWorker:
         self._lifespan = lifespan
         self._running: set[int] = set()
         self._outcomes: Outcomes = {}
+        self._waits = InlineWaits(self._write_blocking)
 
     async def send(self, send: Send, blocking: bool) -> Reply | NoReply:
         """Send a client's request, and run what it makes due or waits for."""
@@ -170,6 +172,7 @@ class InlineWorker:
                     "to read what a stream has so far, pass follow=False; for a reply, call "
                     "send_message, run_due() and then ask, with the same message_id"
                 )
+            self._waits.give_up()
             if delivery := node.step(node.claim()):
                 await self._run_from(delivery, blocking)
             elif len(self._running) > _depth.get() and time.monotonic() < threads_until_s:
@@ -327,6 +330,8 @@ class InlineWorker:
         )
         writer = writer._replace(handover_of=self._node.handover_of)
         context.worker_access = self.access._replace(durable=partial(DurableRun, writer))
+        assert self.access.target is not None
+        self.access.target.waits[context.queue] = self._waits
         outer = _depth.set(_depth.get() + 1)
         result: object
         try:

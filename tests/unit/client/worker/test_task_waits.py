@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 
 from timeball.client import App, Conflict, Retry, TaskFailed, Worker, Workflow, current_execution
-from timeball.client.testing import VirtualCluster
+from timeball.client.testing import ImmediateCluster, VirtualCluster
 from timeball.client.worker import task_waits
 
 HOUR = timedelta(hours=1)
@@ -272,3 +272,41 @@ async def test_time_limits_and_cancellations_end_a_wait_and_restore_the_limits(a
         await cluster.run_until_idle()
         await results_of([await later.aenqueue()])
         assert (await cluster.client().queue("default")).leased == 0
+
+
+@pytest.mark.parametrize("is_direct", [True, False])
+@pytest.mark.parametrize("limit", ["key", "queue", "named"])
+def test_a_task_in_an_inline_cluster_gives_up_what_it_would_in_a_worker(app, limit, is_direct):
+    options = {"queue": "shared", "concurrency_key": "ann" if limit == "key" else None}
+    if limit == "queue":
+        app.queue("shared", max_concurrency=1)
+    elif limit == "named":
+        options["limits"] = [app.limit("one", max_concurrency=1)]
+
+    @app.task(name="leaf", **options)
+    def leaf() -> int:
+        return 1
+
+    @app.task(name="middle")
+    def middle() -> int:
+        return leaf.enqueue().result()
+
+    @app.task(name="top", **options)
+    def top() -> int:
+        return sum((leaf if is_direct else middle).enqueue().result() for _ in range(2))
+
+    with ImmediateCluster(tasks=app):
+        assert [top.enqueue().result() for _ in range(2)] == [2, 2]
+
+
+def test_an_inline_cluster_refuses_a_wait_that_a_worker_refuses(app):
+    @app.task(name="leaf", concurrency_key="ann", hold_key=True)
+    def leaf() -> None:
+        pass
+
+    @app.task(name="top", concurrency_key="ann")
+    def top() -> None:
+        leaf.enqueue().result()
+
+    with pytest.raises(Conflict, match="hold_key"), ImmediateCluster(tasks=app):
+        top.enqueue()
