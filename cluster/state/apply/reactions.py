@@ -104,6 +104,12 @@ def is_reaction(job: Job) -> bool:
     return bool(job.options.task) and job.payload.startswith(_FIRST_KEY, 1)
 
 
+def ended_id(payload: bytes) -> str:
+    """Return the id of the execution that an owed reaction is for; "" if the step had no job."""
+    ending = msgpack.decode(_decode_map(payload)["ending"])
+    return str(ending.get("execution_id", ""))
+
+
 def _ending(store: Store, queue: str, options: Options, state: str, reason: str) -> dict[str, Any]:
     return {
         "task": options.task,

@@ -1,8 +1,10 @@
 """Creates the jobs of the reactions that `apply.reactions` has recorded (decision 0052)."""
 
+from timeball.cluster.state.apply.durable.tables import table_of
 from timeball.cluster.state.apply.jobs import create_accepted
-from timeball.cluster.state.apply.reactions import owe
+from timeball.cluster.state.apply.reactions import ended_id, owe
 from timeball.cluster.state.hooks import Feature, Section
+from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.sizes import reaction_bytes
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import Reaction
@@ -18,7 +20,17 @@ def create_owed(store: Store) -> None:
     for _ in range(min(len(store.owed_reactions), store.job_ids_left)):
         reaction, payload = store.owed_reactions.popleft()
         store.owed_bytes -= reaction_bytes(reaction) + len(payload)
-        create_accepted(store, reaction.job(payload))
+        execution = create_accepted(store, reaction.job(payload))
+        if store.durable.keys.dead and execution.state is ExecutionState.SCHEDULED:
+            _borrow_key(store, execution, payload)
+
+
+def _borrow_key(store: Store, reaction: Execution, payload: bytes) -> None:
+    """Let a reaction pass the dead letter that it reports, if that holds its concurrency key."""
+    job = reaction.job
+    for holder in store.durable.keys.dead_holders_of(job.queue, job.options.concurrency_key):
+        if ended_id(payload) == f"{holder[0]}-{holder[1]}":
+            table_of(store, reaction).key_lender = holder
 
 
 def _records(store: Store) -> list[object]:

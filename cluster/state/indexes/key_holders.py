@@ -6,7 +6,8 @@ waiting for them. A descendant may hold the key in turn, against the others with
 So a holder and its descendants wait only for leases, or for holders that do not wait for them.
 
 A dead letter stays a holder until it is replayed or purged. Its record may leave memory before
-that, so its hold is stored by itself (`features.dead_holds`).
+that, so its hold is stored by itself (`features.dead_holds`). It lends its place to its reaction
+and to its workflow's clean-up steps. The hold also ends when its parent has handled the failure.
 """
 
 from typing import Final, NamedTuple

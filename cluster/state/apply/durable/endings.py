@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from timeball.cluster.state.apply.budget import may_grow
 from timeball.cluster.state.apply.durable.streams import discard_calls
 from timeball.cluster.state.apply.durable.successors import give_key_back
-from timeball.cluster.state.apply.durable.tables import settle
+from timeball.cluster.state.apply.durable.tables import free_handled_keys, settle
 from timeball.cluster.state.model.durable import ExecutionTable, checkpoint_bytes
 from timeball.cluster.state.model.records import Execution, ExecutionState, has_failed
 from timeball.cluster.state.model.transitions import STOPPED, TERMINAL
@@ -46,6 +46,8 @@ def execution_ended(store: Store, execution: Execution) -> None:
     for key in table.requests:
         store.durable.discard_asker(execution, key)
     table.abandoned = table.failure_reported = False
+    if execution.state is ExecutionState.SUCCEEDED:
+        free_handled_keys(store, table)
     # A cancelled task may have called further children before it stopped. `table.scope` keeps their
     # cancellation within the queues of the API key that asked for it.
     if execution.cancel_requested or execution.state in STOPPED:

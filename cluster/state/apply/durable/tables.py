@@ -41,9 +41,28 @@ def table_of(store: Store, execution: Execution) -> ExecutionTable:
 def add(store: Store, execution: Execution, checkpoint: Checkpoint) -> None:
     """Store a new checkpoint. The task has gone on, so it has handled the failures before it."""
     table = table_of(store, execution)
+    free_handled_keys(store, table)
     table.recent_failures = []
     table.put(checkpoint)
     store.recharge(execution)
+
+
+def free_handled_keys(store: Store, table: ExecutionTable) -> None:
+    """Free the keys of the dead children that a task has gone on without.
+
+    No replay of the task runs them again, nor the children that they have died of.
+    """
+    keys = store.durable.keys
+    parents = [table] if table.recent_failures and keys.dead else []
+    for parent in parents:  # which grows
+        for name in parent.recent_failures:
+            identity = parent.checkpoints[name].child
+            if identity is None:
+                continue
+            keys.discard_dead(identity)
+            child = store.execution(identity[0], identity[1])
+            if child is not None and child.state is ExecutionState.DEAD and child.table is not None:
+                parents.append(child.table)
 
 
 def settle(store: Store, execution: Execution, checkpoint: Checkpoint) -> Checkpoint:

@@ -186,6 +186,7 @@ def _restart(store: Store, execution: Execution, value: bytes) -> None:
     reply_copies.forget(store, execution, table.requests.values())
     # This is the last chance for askers to get the replies that the restart removes.
     reply_copies.copy_dropped(store, execution, kept)
+    tables.free_handled_keys(store, table)
     table.clear()
     store.durable.forget_waits(execution)
     for reply in kept:

@@ -92,6 +92,8 @@ def _release(store: Store, subgraph: Subgraph, place: int) -> None:
         if holder is not None and execution.state is ExecutionState.SCHEDULED:
             table_of(store, execution)
             store.durable.keys.add(execution)  # it goes first, as a replay would
+        elif subgraph.graph.steps[place].when != _ON_SUCCESS:
+            _borrow_key(store, subgraph, execution)
         subgraph.jobs[place] = execution.job.id
         index.steps_by_job[execution.job.id] = (subgraph, place)
     index.set_step(subgraph, place, ACTIVE, None)
@@ -99,6 +101,18 @@ def _release(store: Store, subgraph: Subgraph, place: int) -> None:
     if execution.state is not ExecutionState.SCHEDULED:  # it expired before it was due
         # It ended before it was linked to the step, so its end has not reached the workflow.
         index.execution_ended(execution, store.events)
+
+
+def _borrow_key(store: Store, subgraph: Subgraph, clean_up: Execution) -> None:
+    """Let a clean-up step pass its workflow's dead letters, whose retry has to wait for its end."""
+    job = clean_up.job
+    if clean_up.state is not ExecutionState.SCHEDULED:
+        return
+    holders = store.durable.keys.dead_holders_of(job.queue, job.options.concurrency_key)
+    for holder in sorted(holders):  # the latest wins: it may have borrowed from an earlier one
+        step = store.workflows.steps_by_job.get(holder[0])
+        if step is not None and step[0].workflow is subgraph.workflow:
+            table_of(store, clean_up).key_lender = holder
 
 
 def _replayed(store: Store, subgraph: Subgraph, place: int) -> Execution | None:

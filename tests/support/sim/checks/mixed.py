@@ -41,6 +41,7 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus
 from timeball.cluster.state.schema.feature_levels import DEAD_HOLDS
+from timeball.cluster.state.schema.workflows import ON_SUCCESS
 
 _LOST = (Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)
 _EXPECTED_ERRORS = {
@@ -304,10 +305,20 @@ class MixedChecker:
         for dead in list(self._dead_holders.values()) if is_new_work else ():
             if dead.execution.job.options.concurrency_key != job.options.concurrency_key:
                 continue
-            if self._may_be_replaced(dead):
+            if self._may_be_replaced(dead) or _is_handled(dead):
                 del self._dead_holders[dead.id]
-            else:
+            elif not self._follows_death(run, dead):
                 self._violated(f"key_held: {run} begins while the dead {dead} holds its key")
+
+    def _follows_death(self, run: Tracked, dead: Tracked) -> bool:
+        """A dead letter's reaction, and its workflow's clean-up steps, may pass it."""
+        if run.payload.get("ending", {}).get("execution_id") == dead.id:
+            return True
+        steps = self.state.workflows.steps_by_job
+        step, dead_step = steps.get(run.execution.job.id), steps.get(dead.execution.job.id)
+        if step is None or dead_step is None or step[0].workflow is not dead_step[0].workflow:
+            return False
+        return step[0].graph.steps[step[1]].when != ON_SUCCESS
 
     def _may_be_replaced(self, dead: Tracked) -> bool:
         """A continuation, and the new job of a retried step, take over a dead letter's key."""
@@ -412,6 +423,19 @@ class MixedChecker:
         for kind, found in held.items():
             if found:
                 self._violated(f"still_held: all jobs have ended, but there are {kind}: {found}")
+
+
+def _is_handled(dead: Tracked) -> bool:
+    """Whether the parent of a dead letter, or of its dead parent, has gone on without it."""
+    if dead.parent is None:
+        return False
+    parent = dead.parent.execution
+    link = dead.execution.table.parent
+    if parent.state is ExecutionState.SUCCEEDED or parent.table is None:
+        return True
+    if link.checkpoint not in parent.table.recent_failures:
+        return True
+    return parent.state is ExecutionState.DEAD and _is_handled(dead.parent)
 
 
 def _is_root(graph: Any, position: int) -> bool:

@@ -7,12 +7,15 @@ import pytest
 from support.old_states import upgraded
 from timeball.client import (
     App,
+    ChildFailed,
     Debounce,
+    Ending,
     Every,
     NonRetryable,
     Retry,
     Snooze,
     Worker,
+    Workflow,
     current_execution,
 )
 from timeball.client.messages import Hold
@@ -53,6 +56,27 @@ async def calls_event(number: int) -> None:
 async def has_steps(number: int) -> None:
     await current_execution().sleep("sleep", SECOND)
     await event(number)
+
+
+@app.task
+async def handles(number: int, child: str, then: str) -> None:
+    run = current_execution()
+    if run.restart_value(bool, False):
+        return
+    try:
+        await run.call("first", {"event": event, "calls": calls_event}[child].step(number))
+    except ChildFailed:
+        if then == "call":
+            await run.call("instead", event.step(9))
+        elif then == "restart":
+            run.restart(True)
+        elif then == "raise":
+            raise
+
+
+@app.task(**ORDERED)
+async def reacts(ending: Ending) -> None:
+    applied.append(9)
 
 
 @pytest.fixture
@@ -161,6 +185,56 @@ async def test_a_retried_parent_resumes_the_dead_child_that_borrows_its_key(clus
     assert await work(cluster) == []
     await cluster.client().replay([first.execution_id])
     assert await work(cluster) == [0, 1]
+
+
+@pytest.mark.parametrize("child", ["event", "calls"])
+@pytest.mark.parametrize(
+    ("then", "expected"), [("call", [9, 1]), ("return", [1]), ("restart", [1]), ("raise", [])]
+)
+async def test_a_dead_child_frees_its_key_once_its_failure_is_handled(
+    cluster, child, then, expected
+):
+    errors[0] = NonRetryable("bad")
+    await handles.submit(cluster.client(), 0, child, then)
+    await event.with_options(delay=10 * SECOND).submit(cluster.client(), 1)
+    assert await work(cluster) == expected
+
+
+@pytest.mark.parametrize("when", ["failure", "always"])
+async def test_only_the_clean_up_of_its_workflow_passes_a_dead_step(cluster, when):
+    client = cluster.client()
+    errors.update({0: NonRetryable("bad"), 8: NonRetryable("bad")})
+    first = event.step(0)
+    undo = event.step(9).after(event.step(8).after(first, when=when), when=when)
+    flow = await Workflow(first, undo).submit(client)
+    await event.submit(client, 1)
+    other = event.with_options(concurrency_key="other").step(2)
+    await Workflow(event.step(3).after(other, when="always")).submit(client)
+    assert sorted(await work(cluster)) == [2, 9]
+    assert await flow.state() == "failed"
+    applied.clear()
+    await client.retry_workflow(flow.id)
+    assert (await work(cluster))[:3] == [0, 1, 3]
+
+
+async def test_other_steps_wait_for_a_dead_step_until_their_workflow_is_retried(cluster):
+    errors[0] = NonRetryable("bad")
+    flow = await Workflow([event.step(number) for number in range(3)]).submit(cluster.client())
+    assert await work(cluster) == []
+    await flow.cancel()
+    await cluster.advance(seconds=1)
+    await cluster.client().retry_workflow(flow.id)
+    assert await work(cluster) == [0, 1, 2]
+
+
+async def test_only_its_own_reaction_passes_a_dead_letter(cluster):
+    errors[0] = NonRetryable("bad")
+    watched = event.with_options(on_end=reacts)
+    first, *_ = await submit(cluster, watched, event, watched.with_options(concurrency_key="other"))
+    await work(cluster)
+    assert sorted(applied) == [2, 9]
+    await cluster.client().replay([first.execution_id])
+    assert (await work(cluster))[2:] == [0, 1, 9, 9]
 
 
 async def test_the_continuation_of_a_dead_letter_takes_over_its_key(cluster):
