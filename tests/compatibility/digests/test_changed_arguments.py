@@ -101,7 +101,7 @@ async def deploy(first, second):
 @pytest.mark.parametrize("case", ["added", "removed", "stored without canonical hashes"])
 async def test_replay_is_unaffected_by_fields_that_have_their_defaults(kind, case, monkeypatch):
     for module in (arguments, enqueue_log) if case.startswith("stored") else ():
-        monkeypatch.setattr(module, "canonical_hashes", lambda *_: None)
+        monkeypatch.setattr(module, "canonical_hashes", lambda *_, **__: None)
     effects, order = [], (NEW, OLD) if case == "removed" else (OLD, NEW)
     assert not await deploy(*(version(kind(fields), effects) for fields in order))
     assert sorted(effects) == 2 * ["checkpoint"] + 4 * ["job"]

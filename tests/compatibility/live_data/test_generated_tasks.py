@@ -45,7 +45,8 @@ def _waits(request, monkeypatch):
 @WAYS
 @pytest.mark.usefixtures("_waits")
 async def test_some_interrupted_tasks(way):
-    check(await interrupted.outcomes_of(range(12), way), way)
+    # Live data parks few programs, such as the last two. A change of the generator needs others.
+    check(await interrupted.outcomes_of([*range(12), 26, 36], way), way)
 
 
 @HUNDREDS
