@@ -144,9 +144,7 @@ def test_a_poll_does_not_give_a_new_run_the_old_code_of_a_patch(desk, has_step):
         await run.checkpoint("tax", desk.do, await run.patched("tax"))
 
     desk.start(work)
-    # Without a step, the stored sleep may as well come after the patch.
-    expected = ("succeeded", [(True, 1)]) if has_step else ("parked", [])
-    assert (desk.state_after(2), desk.effects) == expected
+    assert (desk.state_after(2), desk.effects) == ("succeeded", [(True, 1)])
 
 
 def test_a_cancelled_poll_cleans_up_and_enqueues_nothing(desk):
