@@ -487,6 +487,7 @@ class TimeLimit:
 
     async def until_expired(self) -> NoReturn:
         """Wait for the timer's cancellation, or for the end of a block that leaves the caller."""
+        self._to_replay = []  # only sleeps are left, for which the timer would wait in vain
         while self.is_open:  # noqa: ASYNC110
             await asyncio.sleep(_CHECK_S)
         raise asyncio.CancelledError(f"the time limit {self.name!r} has expired")

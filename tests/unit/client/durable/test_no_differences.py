@@ -2,6 +2,7 @@
 
 import asyncio
 import pickle
+import time
 import uuid
 from contextlib import suppress
 from dataclasses import dataclass
@@ -180,7 +181,9 @@ def test_a_poll_whose_time_limit_has_expired_does_not_go_on_in_a_replay(desk):
         await run.sleep("later", 2 * HOUR)
 
     desk.start(work)
+    began_s = time.monotonic()
     assert (desk.state_after(5), desk.effects) == ("succeeded", [])
+    assert time.monotonic() - began_s < 30  # the limit has not waited a minute for the sleeps
 
 
 # --- retry loops -----------------------------------------------------------------------------
