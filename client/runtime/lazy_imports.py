@@ -11,7 +11,6 @@ import ast
 import functools
 import importlib
 import importlib.util
-import pkgutil
 import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
@@ -20,6 +19,7 @@ from importlib.machinery import ModuleSpec, SourcelessFileLoader
 from pathlib import PurePath
 from types import LazyImportType
 from typing import Any
+lazy import pkgutil
 
 _TASK_LIBRARIES = {"timeball", "django.tasks", "django_tasks"}
 _REGISTRATIONS = ("before_enqueue", ".codec(")

@@ -1,22 +1,24 @@
 """Tells the code that has stored a sleep from the code of a later deploy.
 
-It consists of the names and strings in a task's function, and in the functions of its module that
-it names. So comments, the layout, the path and Python's instructions make no difference.
+That code is the text of a task's function, and of the functions of its module that it names. Its
+digest is stored, so it must not depend on how one Python compiles them.
 """
 
 import inspect
-from collections.abc import Callable, Iterator
-from types import CodeType, FunctionType
+import re
+from collections.abc import Callable
+from tokenize import TokenError
+from types import FunctionType
 from typing import Any, NamedTuple
 
 from timeball.client.messages import digest_of
 
 
 class TaskCode(NamedTuple):
-    """Both are empty for a handler that is no task's function."""
+    """Both are empty for a handler that is no task's function, and if there is no source."""
 
     digest: str = ""
-    words: frozenset[str] = frozenset()
+    text: str = ""
 
 
 def task_code(function: Callable[..., Any]) -> TaskCode:
@@ -26,23 +28,16 @@ def task_code(function: Callable[..., Any]) -> TaskCode:
         return TaskCode()
     module = function.__globals__
     functions = [function]
-    words = []
+    text = ""
     for each in functions:  # the list grows
-        for word in _words_of(each.__code__):
-            if word != each.__doc__:
-                words.append(word)
+        try:
+            source = inspect.getsource(each)
+        except OSError, SyntaxError, TokenError:  # no file, or one that a deploy has replaced
+            return TaskCode()
+        text += source
+        for word in re.findall(r"\w+", source):
             named = module.get(word)
-            if type(named) is not FunctionType or named.__globals__ is not module:
-                continue
-            if named not in functions:
+            is_own = type(named) is FunctionType and named.__globals__ is module
+            if is_own and named not in functions:
                 functions.append(named)
-    return TaskCode(digest_of(ascii(words))[:8], frozenset(words))
-
-
-def _words_of(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _words_of(constant)
-        elif isinstance(constant, str):
-            yield constant
+    return TaskCode(digest_of(text)[:8], text)
