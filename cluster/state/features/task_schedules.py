@@ -15,7 +15,7 @@ from timeball.cluster.state.apply.job_updates import update_job
 from timeball.cluster.state.hooks import Feature
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.model.records import ExecutionState, Job
 from timeball.cluster.state.model.task_schedules import can_follow, changes_place, must_wait
 from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.definitions import Options
@@ -126,6 +126,8 @@ def _count(store: Store, counts: QueueCounts, job: Job, one: int) -> None:
     for run in store.executions_of(job):
         state = run.state.name.lower()
         setattr(counts, state, getattr(counts, state) + one)
+        if run.state is ExecutionState.DEAD:
+            counts.dead_size += one * run.size
 
 
 FEATURE: Feature = Feature(rules={FollowTasks: follow_tasks})
