@@ -10,7 +10,7 @@ from collections import abc
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from importlib.util import find_spec
 from types import GenericAlias
 from typing import Annotated, Any, Final, NotRequired, Required, Union, get_args, get_origin
@@ -95,6 +95,8 @@ class Decoders:
         decode = self._compose(expand(kind), kind)
         if self._keeps_plain and len(members(kind)) > 1 and not needs_only_msgspec(kind):
             decode = partial(_plain_or, members(kind), self._decoders_of_members(kind), decode)
+        if self._with_pydantic and _may_have_pydantics_tags(kind):
+            decode = partial(_tagged_or, cache(partial(_loader, kind)), decode)
         built.append(decode)
         return decode
 
@@ -275,6 +277,17 @@ def _coded_keys(decode_key: Decoder, decode: Decoder, plain: Any) -> dict[Any, A
     return {_at(f"key {key!r}", decode_key, key): _at(key, decode, item) for key, item in items}
 
 
+def _loader(kind: Any) -> Decoder | None:
+    with suppress(TypeError):
+        return pydantic_models.converters(kind, add_tags, remove_tags)[1]
+    return None
+
+
+def _tagged_or(loader: Callable[[], Decoder | None], decode: Decoder, plain: Any) -> Any:
+    load = loader() if pydantic_models.has_tags(plain) else None
+    return (load or decode)(plain)
+
+
 def _frozen(decode: Decoder, plain: Any) -> frozendict[Any, Any]:
     return frozendict(decode(plain))
 
@@ -444,12 +457,21 @@ def _suits_pydantic(kind: Any) -> bool:
 def _keeps_pydantics_form(kind: Any) -> bool:
     """Whether release 0.25 has left a type to Pydantic, which writes a part of it differently."""
     classes = [get_origin(part) or part for part in parts(kind)]
-    if not any(each in (bytes, bytearray, timedelta) for each in classes):
-        return False
+    differs = any(each in (bytes, bytearray, timedelta) for each in classes)
+    return differs and _was_left_to_pydantic(kind)
+
+
+def _may_have_pydantics_tags(kind: Any) -> bool:
+    """Whether release 0.25 may have stored bytes or an array with a tag, in a part of any type."""
+    is_open = any(part in (Any, object, dict, list, tuple) for part in parts(kind))
+    return is_open and _was_left_to_pydantic(kind) and _suits_pydantic(kind)
+
+
+def _was_left_to_pydantic(kind: Any) -> bool:
     return any(
-        getattr(cls, "__readonly_keys__", None)
-        or (cls is frozendict and not _msgspec_decodes(part))
-        for cls, part in zip(classes, parts(kind), strict=True)
+        getattr(get_origin(part) or part, "__readonly_keys__", None)
+        or ((get_origin(part) or part) is frozendict and not _msgspec_decodes(part))
+        for part in parts(kind)
     )
 
 

@@ -124,6 +124,11 @@ def _dump(serialise: Callable[..., Any], value: Any, by_alias: bool, add_tags: C
         return add_tags(data)
 
 
+def has_tags(plain: Any) -> bool:
+    """Return whether a value that has travelled has a part with a `TAG`."""
+    return _TAGGED in _encode_json(plain)
+
+
 def to_json(value: Any) -> Any:
     """Return the JSON form of a single value, such as a URL. Raises ValueError."""
     from pydantic_core import to_jsonable_python

@@ -7,12 +7,14 @@ from decimal import Decimal
 from typing import Any, Never, NotRequired, ReadOnly, TypedDict
 from zoneinfo import ZoneInfo
 
+import numpy as np
 import pydantic
 import pytest
 
 from timeball.client import App, InvalidRequest, current_execution
 from timeball.client.testing import RecordingCluster
 from timeball.client.values import hashes, record_defaults
+from timeball.client.values.plain import add_tags
 from timeball.client.values.value_types import ValueType, decode_message, encode_message
 
 MISSING = sentinel("MISSING")
@@ -180,6 +182,18 @@ def test_the_forms_of_release_0_25_stay():
         blob = ValueType(Blob)
     assert blob.encode({"data": b"abcd"}, "value") == {"data": "abcd"}
     assert blob.decode({"data": "abcd"}) == {"data": b"abcd"}
+
+
+@pytest.mark.filterwarnings("ignore:.*ReadOnly")  # Pydantic's
+@pytest.mark.parametrize(
+    ("tagged", "note"),
+    [(["bytes", "/wA="], b"\xff\x00"), (add_tags(np.arange(3))["$typed"], np.arange(3))],
+)
+def test_the_tags_that_release_0_25_has_stored_are_read(tagged, note):
+    stored = {"day": "2030-01-02", "note": {"$typed": tagged}}
+    sent = {"day": DAY, "note": note}
+    assert repr(ValueType(Fixed).decode(stored)) == repr(sent)
+    assert repr(ValueType(list[Fixed]).decode([stored])) == repr([sent])
 
 
 def replayed(cluster, first, second, deploy=lambda: None):
