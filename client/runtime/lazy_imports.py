@@ -23,6 +23,7 @@ lazy import pkgutil
 
 _TASK_LIBRARIES = {"timeball", "django.tasks", "django_tasks"}
 _REGISTRATIONS = ("before_enqueue", ".codec(")
+_FALSE_AT_IMPORT = ("TYPE_CHECKING", "typing.TYPE_CHECKING", "__name__ == '__main__'")
 
 
 def load_definitions(load: Callable[[str], object] = importlib.import_module) -> None:
@@ -222,6 +223,8 @@ def _imports_in(source: str, package: str) -> frozenset[str]:
                     "." * node.level + (node.module or ""), package
                 )
                 names += (f"{module}.{each.name}" for each in node.names)
+        elif isinstance(node, ast.If) and ast.unparse(node.test) in _FALSE_AT_IMPORT:
+            nodes += node.orelse
         elif not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.expr):
             nodes += ast.iter_child_nodes(node)
     return frozenset(each for name in names for each in _with_packages(name))

@@ -87,8 +87,20 @@ def test_a_module_that_is_not_loaded_is_no_proof_against_its_schedules(write):
 def test_a_broken_lazy_module_stops_the_worker_by_name(write):
     write("lz_mail.py", MAIL + "1 / 0")
     write("lz_main.py", "lazy from lz_mail import send")
-    with pytest.raises(WorkerStartError, match=r"cannot import lz_mail: .*ZeroDivisionError"):
+    with pytest.raises(WorkerStartError, match=r"lz_mail: .*ZeroDivisionError.*in the function"):
         served("lz_main")
+
+
+@pytest.mark.parametrize(
+    "test", ["TYPE_CHECKING", "typing.TYPE_CHECKING", '__name__ == "__main__"']
+)
+def test_only_an_import_that_would_run_loads_a_module(write, test):
+    guard = f"import typing\nfrom typing import TYPE_CHECKING\nif {test}:\n"
+    write("lz_gpu.py", f"import lz_absent\n{guard}    import timeball")
+    write("lz_mail.py", MAIL)
+    write("lz_exports.py", f"{guard}    pass\nelse:\n    from lz_mail import send")
+    write("lz_main.py", "lazy import lz_gpu\nlazy from lz_exports import send")
+    assert served("lz_main")[0] == ["send"]
 
 
 def test_an_installed_package_is_loaded_only_if_it_requires_timeball(write):
