@@ -193,6 +193,7 @@ class _WorkerSide(HasDurable):
     """The part of an `ExecutionContext` that the worker and the client use."""
 
     __slots__ = (
+        "_identity",
         "_signals",
         "delivery",
         "durable",
@@ -238,6 +239,17 @@ class _WorkerSide(HasDurable):
         self.task_call: tuple[Any, Mapping[str, Any]] | None = None
         """The `Parameters` of the task, and the arguments that it has got."""
         self._signals: dict[str, Signal] | None = None
+        self._identity: object = None
+
+    def identity(self) -> object:
+        """Return what stands for this context in a record that must not keep it alive.
+
+        An id and a token would not do: they repeat in another cluster, such as the next test's.
+        """
+        with _lock:
+            if self._identity is None:
+                self._identity = object()
+            return self._identity
 
     def _signal(self, name: str) -> Signal:
         """Create signals on first use: most handlers never look at one."""

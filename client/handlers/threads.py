@@ -25,10 +25,10 @@ from timeball.client.transport.scopes import current_loop
 
 HANDLER_THREADS: dict[ExecutionContext, Thread] = {}
 """The threads in which plain handlers are running."""
-_STARTED: WeakKeyDictionary[Thread, tuple[str, int]] = WeakKeyDictionary()
-"""The execution id and the token of the handler that has started each thread."""
-_SUBMITTED: WeakValueDictionary[tuple[str, int], WeakSet[Any]] = WeakValueDictionary()
-"""By execution id and token, the futures of a handler's work. They keep their set alive."""
+_STARTED: WeakKeyDictionary[Thread, object] = WeakKeyDictionary()
+"""The `identity` of the context whose handler has started each thread."""
+_SUBMITTED: WeakValueDictionary[object, WeakSet[Any]] = WeakValueDictionary()
+"""By its context's `identity`, the futures of a handler's work. They keep their set alive."""
 _lock = threading.Lock()
 
 
@@ -145,7 +145,7 @@ def observe_threads() -> None:
             vars(future)["work"] = work
             future.__class__ = _PoolFuture
             with _lock:
-                lease = context.execution_id, context.token
+                lease = context.identity()
                 vars(future)["siblings"] = siblings = _SUBMITTED.setdefault(lease, WeakSet())
                 siblings.add(future)
         return future
@@ -159,7 +159,7 @@ def observe_threads() -> None:
                     STARTERS[thread] = _starter_of(context)
                 # An async handler's daemon thread is a library's, and must not delay its waits.
                 if context in HANDLER_THREADS or not (IN_POOL.is_submitting or thread.daemon):
-                    _STARTED[thread] = context.execution_id, context.token
+                    _STARTED[thread] = context.identity()
         if not (IN_POOL.is_submitting or _is_own(thread)):
             pass_masker_to(thread)
         if sys.flags.thread_inherit_context:
@@ -177,7 +177,7 @@ def _is_own(thread: Thread) -> bool:
 
 def _starter_of(context: ExecutionContext) -> Callable[[], ExecutionContext | None]:
     """Return an entry of `STARTERS`. The thread may never end, so it keeps no context alive."""
-    lease = context.execution_id, context.token
+    lease = context.identity()
     branch = running_branch()
     while isinstance(branch, PoolWork):
         branch = branch.submitter
@@ -187,9 +187,7 @@ def _starter_of(context: ExecutionContext) -> Callable[[], ExecutionContext | No
 
     def running() -> ExecutionContext | None:
         if root is None:
-            return next(
-                (x for x in list(HANDLER_THREADS) if (x.execution_id, x.token) == lease), None
-            )
+            return next((x for x in list(HANDLER_THREADS) if x.identity() is lease), None)
         task = root()
         return None if task is None or task.done() else task.get_context().get(CURRENT)
 
@@ -209,8 +207,10 @@ def running_branch() -> object:
 
 def unfinished_futures(context: ExecutionContext) -> list[Any]:
     """Return what a handler has submitted to pools, unless it has ended or was cancelled."""
+    if not _SUBMITTED:
+        return []
     with _lock:
-        if not (futures := _SUBMITTED.get((context.execution_id, context.token))):
+        if not (futures := _SUBMITTED.get(context.identity())):
             return []
         futures -= {each for each in futures if each.done()}
         return list(futures)
@@ -251,4 +251,4 @@ def threads_of(context: ExecutionContext) -> list[Thread]:
         return []
     with _lock:
         started = list(_STARTED.items())
-    return [thread for thread, lease in started if lease == (context.execution_id, context.token)]
+    return [thread for thread, lease in started if lease is context.identity()]

@@ -21,7 +21,9 @@ from timeball.client.values.value_types import encode_message
 
 Change = Callable[[], Awaitable[Any]]
 
-_postponed: ContextVar[dict[tuple[str, bool], Callable[[], bool]]] = ContextVar("postponed")
+_postponed: ContextVar[dict[tuple[str, bool], Callable[[], bool]]] = ContextVar(
+    "timeball_postponed"
+)
 """Says whether a change of the caller's transaction still waits, by id and whether it is a cancel.
 
 A handle cannot keep this, because a program may make a new one for each call.

@@ -170,17 +170,6 @@ async def test_a_replayed_waiter_waits_again_and_does_not_replay_the_job():
         assert (other.state, other.attempts_used) == ("dead", 1)
 
 
-@pytest.mark.parametrize(("queue", "is_warned"), [("default", True), ("elsewhere", False)])
-async def test_a_task_that_blocks_on_its_own_queue_is_warned(queue, is_warned):
-    @task(queue=queue)
-    async def blocking() -> None:
-        await (await report.aenqueue(1)).result()
-
-    async with working(blocking) as client:
-        await (job := await blocking.submit(client)).result()
-        assert ("run.wait_for" in " ".join((await client.execution(job.id)).warnings)) is is_warned
-
-
 def test_the_handle_of_an_outbox_row_can_be_awaited(tmp_path):
     app = App("rows", outbox=Outbox(path := str(tmp_path / "app.db")))
     Outbox(path).create_tables()

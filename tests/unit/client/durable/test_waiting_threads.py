@@ -100,3 +100,24 @@ async def test_a_call_goes_on_as_soon_as_another_thread_has_reported_the_run_idl
     async with started(body) as execution:
         await execution.cluster.advance(seconds=1)
         assert took_s == [0]
+
+
+async def test_a_thread_of_another_clusters_job_with_the_same_id_does_not_prevent_a_suspension():
+    ended = threading.Event()
+
+    @task
+    def leaves_a_thread() -> None:
+        threading.Thread(target=ended.wait).start()
+
+    async def waits(run):
+        await run.receive("never")
+
+    try:
+        async with started(leaves_a_thread) as first:
+            await first.result()
+        async with started(waits) as second:
+            assert second.job.execution_id == first.job.execution_id
+            await second.cluster.advance(seconds=1)
+            assert (await second.view()).state == "scheduled"
+    finally:
+        ended.set()

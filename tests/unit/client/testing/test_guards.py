@@ -5,6 +5,7 @@ import os
 import runpy
 import subprocess
 import sys
+import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -215,17 +216,18 @@ def test_means_it():
 @pytest.mark.slow
 def run_tests(directory, *arguments):
     """Run Python in a project. The system's temporary directory is another one."""
-    (directory / "tmp").mkdir()
-    variables = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "TMPDIR": str(directory / "tmp")}
-    variables["PYTHONSAFEPATH"] = ""  # the Makefile sets it, which hides the project's modules
-    done = subprocess.run(
-        [sys.executable, *arguments],
-        cwd=directory,
-        env=os.environ | variables,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    # Not within the project, whose path is too long for the socket of a forkserver.
+    with tempfile.TemporaryDirectory() as temporary:
+        variables = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "TMPDIR": temporary}
+        variables["PYTHONSAFEPATH"] = ""  # the Makefile sets it, which hides the project's modules
+        done = subprocess.run(
+            [sys.executable, *arguments],
+            cwd=directory,
+            env=os.environ | variables,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
     return done.stdout + done.stderr
 
 
