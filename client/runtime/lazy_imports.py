@@ -44,7 +44,9 @@ def load_registrations() -> None:
     """
     sources = _Sources()
     for name in _pending():
-        reached = sources.reached_from(name) if sources.is_of_program(name) else ()
+        if not (sources.is_of_program(name) and sources.may_reach(name, _TASK_LIBRARIES)):
+            continue
+        reached = sources.reached_from(name)
         # A loaded module has registered what it has, so it is no reason to load its importers.
         new = (x for x in reached if x not in sys.modules and sources.is_of_program(x))
         texts = map(sources.text, new)

@@ -165,6 +165,14 @@ def test_an_enqueue_loads_its_hooks_and_no_other_tasks(write, hooks):
         send.submit_many(client, [()])
 
 
+def test_an_enqueue_loads_no_module_that_has_codecs_of_another_kind(write):
+    write("lz_tasks.py", f"{HEAD}lazy import lz_video\n@task\ndef send(): return 1")
+    write("lz_video.py", "import lz_absent\ndef encode(stream): stream.codec('h264')")
+    send = importlib.import_module("lz_tasks").send
+    with SyncVirtualCluster(tasks=[send]):
+        assert send.enqueue().result() == 1
+
+
 @pytest.mark.parametrize("place", ["", "site-packages/"])
 @pytest.mark.parametrize("module", ["lz_pay", "lz_pay.errors", "lz_core"])
 def test_a_stored_class_is_found_through_the_programs_lazy_imports(write, place, module):
