@@ -118,6 +118,8 @@ class Status(msgspec.Struct, frozen=True):
     """Where its source files are."""
     abandoned: Abandoned | None = None
     report: Report | None = None
+    has_stuck_handler: bool = False
+    """Whether that is why it is retiring."""
 
 
 class SupervisorLink:

@@ -116,6 +116,7 @@ class WorkerProcess:
         self._stop_requested = False
         """Whether the event loop has processed a signal, or the supervisor's order to hurry."""
         self._is_retiring = False
+        self._has_stuck_handler = False
         self._replace_by_s = math.inf
         """If finite, a replacement is still to be requested: at a free slot, or at this time."""
         self._abandoned: Abandoned | None = None
@@ -268,7 +269,7 @@ class WorkerProcess:
             return
         if time.monotonic() >= self._replace_by_s or not session.is_full():
             self._replace_by_s = math.inf
-            self._link.send(Status("retiring"))
+            self._link.send(Status("retiring", has_stuck_handler=self._has_stuck_handler))
 
     def _watch_for_stuck_handlers(self, session: Session) -> None:
         # Windows has no `exec`, and a program from standard input or a prompt cannot run again.
@@ -288,6 +289,7 @@ class WorkerProcess:
         If the handler blocks the event loop, this is called in another thread.
         """
         assert self._session is not None
+        self._has_stuck_handler = True
         self._retire("stuck")
         if self._is_retiring:
             self._replace_by_s = 0.0  # at once, because a stuck handler never frees its slot

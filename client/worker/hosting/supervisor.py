@@ -13,10 +13,11 @@ connection or thread with another. The first one starts alone: broken code is re
 
 The process of the lowest remaining slot relays the outboxes.
 
-A worker's only process is replaced while it retires, that is, finishes its jobs. One of several is
-replaced after its end, because its index may stand for a GPU or a port. When a process has ended,
-the supervisor reports the jobs that it abandoned. A worker that had no supervisor and must be
-replaced runs one itself, and then ends its stuck threads with `hand_over`.
+A worker's only process is replaced while it retires, that is, finishes its jobs. So is one with a
+stuck handler, which must not stop other jobs. A recycled one of several is replaced after its end,
+because its index may stand for a GPU or a port. When a process has ended, the supervisor reports
+the jobs that it abandoned. A worker that had no supervisor and must be replaced runs one itself,
+and then ends its stuck threads with `hand_over`.
 
 The supervisor kills a process in which no thread can run, 30 s after its leases have expired, or
 at once if its stand-in says that it is stuck.
@@ -70,7 +71,7 @@ STABLE_S = 10.0
 SILENCE_S = 30.0
 """A process is killed if neither it nor its stand-in was heard for a lease plus this time."""
 MAX_RETIRING = 4
-"""Beyond that, a replacement waits until one of them has ended."""
+"""Per slot. Beyond that, a replacement waits until one of them has ended."""
 CRASH_LOOP_DELAY_S = 4 * FIRST_DELAY_S
 """The restart delay after three failures in a row."""
 INDEX_VARIABLE = "TIMEBALL_PROCESS_INDEX"
@@ -112,6 +113,7 @@ class _Process:
         self.popen = popen
         self.link = link
         self.retiring = False
+        self.has_stuck_handler = False
         self._asked_to_relay = False
         self.abandoned: Abandoned | None = None
         self.report = Report()
@@ -207,7 +209,6 @@ class Supervisor:
         self._reports: list[Abandoned] = []
         self._silence_s = lease_ms / 1_000 + SILENCE_S
         self._slots = [_Slot(number) for number in range(1, processes + 1)]
-        self._max_retiring = MAX_RETIRING if processes == 1 else 0
         self._drain_s = drain_ms / 1_000
         self._watcher = SourceWatcher() if reload else None
         self._watch_s = 0.0
@@ -375,9 +376,7 @@ class Supervisor:
             if (code := self._poll(process)) is not None:
                 slot.process = None
                 self._ended(slot, process, code)
-            # Its slot gets a new process while it finishes its jobs. The bound keeps processes with
-            # long jobs from piling up.
-            elif process.retiring and len(self._retiring) < self._max_retiring:
+            elif process.retiring and self._may_replace_early(process):
                 self._retiring.append(process)
                 slot.process = None
                 slot.delay_s = 0.0
@@ -432,9 +431,17 @@ class Supervisor:
             process.silent_polls = process.kept_polls = 0
         return code
 
+    def _may_replace_early(self, retiring: _Process) -> bool:
+        """Whether its slot gets a new process while it finishes its jobs."""
+        # The bound keeps processes with long jobs from piling up.
+        if len(self._retiring) >= MAX_RETIRING * len(self._slots):
+            return False
+        return len(self._slots) == 1 or retiring.has_stuck_handler
+
     def _note(self, process: _Process, status: Status) -> None:
         if status.state == "retiring":
             process.retiring = True
+            process.has_stuck_handler = status.has_stuck_handler
         elif status.state == "leaving":
             process.abandoned = status.abandoned
         elif status.report is not None:

@@ -527,7 +527,7 @@ def test_hooks_and_middleware_may_enqueue_in_each_resumption(shop):
 
     shop.start(order)
     shop.resume()
-    assert shop.job.state() == "succeeded"
+    assert shop.job.state() == "succeeded", shop.view().attempts
     assert sorted(shop.effects) == sorted(["charge", *2 * ["around", "before", "middleware"]])
 
 
