@@ -103,11 +103,7 @@ class Programs:
 
     async def run(self, code: Path | None, *arguments: object) -> Any:
         """Run a command to its end, and return what it has printed."""
-        return await self.run_module(code, PROGRAM, *arguments)
-
-    async def run_module(self, code: Path | None, *arguments: object) -> Any:
-        """Like `run`, for any module."""
-        process, log = await self._start(code, *arguments, stdout=PIPE)
+        process, log = await self._start(code, PROGRAM, *arguments, stdout=PIPE)
         async with _ending(process):
             output, _ = await process.communicate()
         assert process.returncode == 0, log.read_text("utf-8")

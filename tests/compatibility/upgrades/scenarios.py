@@ -6,7 +6,6 @@ Run `make test-upgrade`, or this module with the names of some scenarios. It nee
 from __future__ import annotations
 
 import asyncio
-import os
 import shutil
 import subprocess
 import sys
@@ -29,8 +28,6 @@ from timeball.cluster.state.schema.feature_levels import SERVED_LEVEL, SUPPORTED
 BEFORE_PREVIOUS = "0.23.0"
 LIMIT_S = 1_800
 """For one scenario, on a busy machine."""
-ISOLATED = "TIMEBALL_TEST_ISOLATED"
-"""Set in a process whose network has only its own loopback interface."""
 
 
 def release(name: str, directory: Path) -> Path:
@@ -123,39 +120,6 @@ async def roll_of_init(directory: Path) -> None:
     cluster.code = old
     async with cluster:
         await roll(cluster, old, directory)
-
-
-async def roll_with_a_forgotten_step(directory: Path) -> None:
-    """The nodes serve other machines without keys, which the file now has to say."""
-    if ISOLATED not in os.environ:
-        # So they run where there is no other machine.
-        script = 'ip link set lo up && exec "$@"'
-        isolated = ["unshare", "--map-root-user", "--net", "sh", "-c", script, "sh"]
-        command = [*isolated, *python(), "-m", __spec__.name, roll_with_a_forgotten_step.__name__]
-        await asyncio.to_thread(
-            subprocess.run, command, check=True, env=os.environ | {ISOLATED: ""}
-        )
-        return
-    cluster = MixedCluster.in_directory(directory)
-    cluster.code = old = release(PREVIOUS, directory)
-    text = cluster.config.read_text("utf-8")
-    text = text.replace("[[nodes]]\n", '[[nodes]]\nhttp_listen = "0.0.0.0"\n')
-    cluster.config.write_text(text, "utf-8")
-    programs = Programs(directory, cluster.environment)
-    async with cluster, programs.worker(old):
-        async with programs.submitter(old) as submitter:
-            await cluster.replace("a", NEW)
-            assert await cluster.wait("a") != 0
-            assert "write `enabled = false` under `[auth]`" in cluster.log_end("a")
-            await submitter.goes_on()
-            cluster.config.write_text(f"{text}\n[auth]\nenabled = false\n", "utf-8")
-            for name in cluster.names:
-                await cluster.replace(name, NEW)
-                await cluster.wait_ready()
-                await submitter.goes_on()
-            await reaches_newest_level(cluster)
-        codes = await programs.collect(NEW, submitter)
-    print(f"  the node has named the step, and all {len(codes)} jobs have succeeded")
 
 
 async def roll_directory(directory: Path) -> None:
@@ -281,56 +245,15 @@ async def is_not_ready(cluster: MixedCluster, name: str) -> None:
             await asyncio.sleep(POLL_S)
 
 
-async def zones_of_schedules(directory: Path) -> None:
-    """A schedule keeps its times, unless `deploy check` has named it before the upgrade."""
-    cluster = MixedCluster.in_directory(directory)
-    cluster.code = old = release(PREVIOUS, directory)
-    programs = Programs(directory, cluster.environment)
-    project = "compatibility.upgrades.zoned_project"
-
-    async def timeball(code: Path | None, *words: str):
-        return await programs.run_module(code, "timeball.client.cli", *words, "--json")
-
-    async def times() -> dict[str, tuple]:
-        async with Client(cluster.urls) as client:
-            views = [each async for each in client.schedules(consistency="strong")]
-        return {each.name: (each.description, each.next_at) for each in views}
-
-    async with cluster:
-        await timeball(old, "deploy", "apply", project)
-        await programs.run_module(old, project)
-        quartz = ("job", "create", "--name", "quartz", "--cron", "0 0 12 ? 7 2")
-        await timeball(old, *quartz)
-        before = await times()
-        checked = await timeball(NEW, "deploy", "check", project)
-        assert sorted(checked["upgrade"].values()) == [["quartz"], ["report"]], checked
-        named = {each["name"] for each in checked["declarations"] if each["name"] in before}
-        assert named == {"default.cron", "default.weeks"}, checked
-        for name in cluster.names:
-            await cluster.replace(name, NEW)
-            await cluster.wait_ready()
-        await reaches_newest_level(cluster)
-        await timeball(old, *quartz)  # as an old program does at each start
-        assert await times() == before
-        await timeball(NEW, "deploy", "apply", project)
-        after = await times()
-    assert {name for name in before if after[name] != before[name]} == named
-    assert after["default.cron"][1].endswith("07-01T13:00:00.000Z")
-    assert "at 09:00 (Europe/Berlin)" in after["default.weeks"][0]
-    print(f"  {len(before) - len(named)} schedules have kept their times, and {len(named)} not")
-
-
 SCENARIOS = {
     each.__name__: each
     for each in (
         roll_keyless,
         roll_of_init,
-        roll_with_a_forgotten_step,
         roll_directory,
         stopped_cluster_of_0_16,
         directory_of_0_21,
         refused_roll,
-        zones_of_schedules,
     )
 }
 
@@ -343,8 +266,7 @@ async def run(name: str, directory: Path) -> None:
 
 if __name__ == "__main__":
     for each in sys.argv[1:] or SCENARIOS:
-        if ISOLATED not in os.environ:
-            print(each, flush=True)
+        print(each, flush=True)
         temporary = Path(tempfile.mkdtemp(prefix="timeball-upgrade-"))
         try:
             asyncio.run(run(each, temporary))

@@ -343,7 +343,7 @@ def test_many_queues_that_keep_growing_hardly_exceed_the_archive(seed):
     queues = [f"q{number}" for number in range(rng.choice([2, 10, 50]))]
     rates = [rng.expovariate(1) ** 3 for _ in queues]
     while open_queues := set(queues) - set(full := room.full_queues(kept, 10_000)):
-        # Whoever is refused has more than any queue that is not.
+        # A refused queue has more than any queue that is not.
         assert all(kept[x] > kept[y] for x in full for y in open_queues)
         assert not full or kept.total() >= 8_000
         choices = sorted(open_queues)
