@@ -37,7 +37,8 @@ def task_code(function: Callable[..., Any]) -> TaskCode:
         text += source
         for word in re.findall(r"\w+", source):
             named = module.get(word)
-            is_own = type(named) is FunctionType and named.__globals__ is module
-            if is_own and named not in functions:
+            if type(named) is not FunctionType or named.__globals__ is not module:
+                continue
+            if named not in functions:
                 functions.append(named)
     return TaskCode(digest_of(text)[:8], text)
