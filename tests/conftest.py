@@ -19,6 +19,7 @@ from timeball.client.api.base import wall_ms
 from timeball.client.handlers.durable_methods import STRICT_NOTE
 from timeball.client.testing.replay_check import ReplayChecks
 from timeball.client.testing.virtual_time import VirtualTime
+from timeball.client.transport import guards
 from timeball.cluster.dev import local_cluster
 
 pytest_plugins = ["support.fixtures", "support.forked_nodes", "support.selection"]
@@ -188,6 +189,13 @@ def pytest_runtest_makereport():
         (title, text.encode(errors="backslashreplace").decode()) for title, text in report.sections
     ]
     return report
+
+
+@pytest.fixture(autouse=True)
+def _no_guards_of_a_deploy_check() -> Iterator[None]:
+    """A check refuses the threads that it has left for good. Later tests may share such a one."""
+    yield
+    guards.BEFORE_WRITE.clear()
 
 
 @pytest.fixture(autouse=True)
