@@ -19,14 +19,8 @@ from timeball.cluster.archive.queries import Filter, StatisticsQuery
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.indexes.workflows import Workflows
-from timeball.cluster.state.model.records import (
-    Attempt,
-    Execution,
-    ExecutionState,
-    Job,
-    Outcome,
-    Runs,
-)
+from timeball.cluster.state.model.attempts import Attempt, Outcome
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Runs
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.definitions import AttemptError, Options
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY

@@ -21,18 +21,10 @@ from timeball.cluster.archive.rebuild import SUMMARY_FIELDS
 from timeball.cluster.state.apply.retention import RETENTION
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.workflows import Workflows
+from timeball.cluster.state.model.attempts import UNCOUNTED, Attempt, Outcome
 from timeball.cluster.state.model.events import EventBatch, EventKind
-from timeball.cluster.state.model.records import (
-    UNCOUNTED,
-    Attempt,
-    Execution,
-    Job,
-    JobRecord,
-    JobState,
-    Outcome,
-    RunDetails,
-    run_details,
-)
+from timeball.cluster.state.model.records import Execution, Job, JobRecord, JobState, RunDetails
+from timeball.cluster.state.model.run_facts import run_details
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.defaults import NO_OPTIONS

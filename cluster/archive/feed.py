@@ -17,7 +17,8 @@ from timeball.cluster.archive.packing import Templates
 from timeball.cluster.archive.rows import encode
 from timeball.cluster.derived.failures import StateObserver
 from timeball.cluster.state.machine import ApplyResult, StateMachine
-from timeball.cluster.state.model.records import Execution, RunDetails, run_details
+from timeball.cluster.state.model.records import Execution, RunDetails
+from timeball.cluster.state.model.run_facts import run_details
 from timeball.cluster.state.schema.erasures import Erasure
 
 _log = logging.getLogger(__name__)

@@ -21,13 +21,8 @@ from mypy_extensions import i16
 
 from timeball.cluster.archive import rows
 from timeball.cluster.archive.storage.contents import decode_body
-from timeball.cluster.state.model.records import (
-    Attempt,
-    Execution,
-    ExecutionState,
-    JobState,
-    Outcome,
-)
+from timeball.cluster.state.model.attempts import Attempt, Outcome
+from timeball.cluster.state.model.records import Execution, ExecutionState, JobState
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy
 from timeball.cluster.state.schema.named_limits import LimitUse

@@ -21,7 +21,8 @@ from timeball.cluster.search.summaries import marked_payload, summarize
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.indexes.workflows import shown_error
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import Execution, Job, options_of, payload_of
+from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.model.run_facts import options_of, payload_of
 from timeball.cluster.state.model.task_schedules import shown_name
 from timeball.cluster.state.model.workflows import DEAD
 from timeball.cluster.state.schema import notifications

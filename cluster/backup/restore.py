@@ -23,7 +23,8 @@ from timeball.cluster.raft.storage.metadata import ORIGIN, Metadata, MetadataSto
 from timeball.cluster.raft.storage.snapshots import SnapshotPosition, SnapshotStore
 from timeball.cluster.runtime.data_lock import holds_no_data
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import Execution, Outcome
+from timeball.cluster.state.model.attempts import Outcome
+from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.audit import DEFAULT_RETENTION, RESTORE, AuditNote
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.feature_levels import AUDIT_LOG

@@ -16,17 +16,16 @@ from timeball.cluster.health.wait_causes import Cause
 from timeball.cluster.maintenance.log_time import format_duration
 from timeball.cluster.state.apply.overlap import BUFFER_FULL, OVERLAP, SUPERSEDED
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.attempts import Attempt, Outcome
 from timeball.cluster.state.model.records import (
-    Attempt,
     Execution,
     ExecutionState,
     Job,
-    Outcome,
     OutcomeKind,
     Recurrence,
     Runs,
-    has_failed,
 )
+from timeball.cluster.state.model.run_facts import has_failed
 from timeball.cluster.state.model.timetables import first_in_line, line_of, outcome_of, waits
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import workflow_id_of

@@ -18,7 +18,8 @@ from timeball.cluster.search.pending import content_of, cost_of
 from timeball.cluster.search.terms import Query, Term
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.model.events import error_type_of
-from timeball.cluster.state.model.records import Execution, ExecutionState, payload_of
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.run_facts import payload_of
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.queries import MAX_SCANNED, ran_with
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS

@@ -15,7 +15,8 @@ from timeball.cluster.search import hashing
 from timeball.cluster.search.hashing import BUCKETS, ENTRY_BYTES, Candidates, IndexProbe
 from timeball.cluster.search.terms import Content, Query, names_of
 from timeball.cluster.state.machine import ApplyResult, StateMachine
-from timeball.cluster.state.model.records import Execution, Job, options_of, payload_of, queue_of
+from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.model.run_facts import options_of, payload_of, queue_of
 from timeball.cluster.state.store import is_idle
 
 KEEP_MS: Final = 3_600_000

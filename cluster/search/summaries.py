@@ -8,7 +8,8 @@ import msgspec
 from timeball.client.messages import describe_reference, is_reference
 from timeball.cluster.search.arguments import MASK, MAX_DECODED_BYTES, Hidden, arguments_of, marked
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import Execution, payload_of
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.run_facts import payload_of
 
 MAX_SUMMARY: Final = 120
 _MAX_SUMMARY_TEXT: Final = 40

@@ -19,7 +19,8 @@ from timeball.cluster.search.arguments import django_call, outline_of
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import Execution, Job, payload_of
+from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.model.run_facts import payload_of
 from timeball.cluster.state.model.workflows import WAITING
 from timeball.cluster.state.schema.definitions import NewJob
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY

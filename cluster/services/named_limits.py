@@ -12,7 +12,8 @@ from timeball.client.messages import LimitView, LimitWait
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.queues import rate_view
 from timeball.cluster.services.scope import ScopedCall
-from timeball.cluster.state.model.records import Execution, ExecutionState, limits_of
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.run_facts import limits_of
 from timeball.cluster.state.schema.named_limits import (
     NO_OVERRIDE,
     LimitDefinition,

@@ -18,7 +18,8 @@ from typing import Final, NamedTuple
 from timeball.client.errors import Conflict
 from timeball.cluster.state.indexes.key_holders import key_right
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import Execution, ExecutionState, limits_of
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.run_facts import limits_of
 from timeball.cluster.state.model.transitions import TERMINAL
 
 _MAX_FOLLOWED: Final = 200

@@ -19,14 +19,8 @@ from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey
 from timeball.cluster.state.model.counts import ConfiguredQueue, QueueCounts
 from timeball.cluster.state.model.dead_reasons import matches_reason
 from timeball.cluster.state.model.events import error_type_of
-from timeball.cluster.state.model.records import (
-    Execution,
-    ExecutionState,
-    Job,
-    JobState,
-    options_of,
-    queue_of,
-)
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobState
+from timeball.cluster.state.model.run_facts import options_of, queue_of
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.api_keys import ApiKey, KeyUse
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS

@@ -27,14 +27,10 @@ from support.state_model import (
     Model,
 )
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.attempts import Outcome
 from timeball.cluster.state.model.events import RETRY, EventKind
-from timeball.cluster.state.model.records import (
-    ExecutionState,
-    Outcome,
-    OutcomeKind,
-    definition_of,
-    origin_of,
-)
+from timeball.cluster.state.model.records import ExecutionState, OutcomeKind
+from timeball.cluster.state.model.run_facts import definition_of, origin_of
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.timetables import waits
 from timeball.cluster.state.schema.operations import (

@@ -11,7 +11,8 @@ from support.sim.mixed import actions, workload
 from support.sim.mixed.draws import Mix
 from support.sim.plans import plan
 from support.sim.run import simulate
-from timeball.cluster.state.model.records import ExecutionState, Outcome
+from timeball.cluster.state.model.attempts import Outcome
+from timeball.cluster.state.model.records import ExecutionState
 
 MAX_SEEDS = 40
 ENDINGS = {"succeeded", "dead", "cancelled", "expired", "deadline", "lost", "replayed", "purged"}

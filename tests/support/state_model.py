@@ -4,14 +4,9 @@ from collections import Counter
 from dataclasses import dataclass, field
 from fractions import Fraction
 
+from timeball.cluster.state.model.attempts import Outcome
 from timeball.cluster.state.model.backoff import jitter_offset
-from timeball.cluster.state.model.records import (
-    ExecutionState,
-    JobState,
-    Origin,
-    Outcome,
-    OutcomeKind,
-)
+from timeball.cluster.state.model.records import ExecutionState, JobState, Origin, OutcomeKind
 from timeball.cluster.state.schema.bounds import ATTEMPTS_KEPT, MAX_LOOKAHEAD_MS
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.defaults import NO_OPTIONS

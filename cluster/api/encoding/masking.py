@@ -27,7 +27,8 @@ from timeball.cluster.http.messages import Format
 from timeball.cluster.search.arguments import MAX_DECODED_BYTES, masked_payload, outline_of
 from timeball.cluster.search.summaries import marked_payload
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import Execution, options_of, payload_of
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.run_facts import options_of, payload_of
 
 _FIELDS = (
     "partition_key",

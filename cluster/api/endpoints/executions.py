@@ -35,7 +35,8 @@ from timeball.cluster.history.lookups import (
 from timeball.cluster.search.summaries import marked_payload, summarize
 from timeball.cluster.services.named_limits import limit_waits
 from timeball.cluster.services.wait_reasons import reason_of_execution
-from timeball.cluster.state.model.records import Execution, Job, payload_of
+from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.model.run_facts import payload_of
 from timeball.cluster.state.queries import ran_with
 from timeball.cluster.state.schema.bounds import HISTORY_KEPT
 from timeball.cluster.wire.ids import (

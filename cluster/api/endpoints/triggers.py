@@ -52,14 +52,8 @@ from timeball.cluster.schedule.timetable import walk_far
 from timeball.cluster.search.arguments import outline_of
 from timeball.cluster.services.node import all_results
 from timeball.cluster.state.apply.overlap import BUFFER_FULL, OVERLAP
-from timeball.cluster.state.model.records import (
-    Execution,
-    Job,
-    JobState,
-    Runs,
-    definition_of,
-    options_of,
-)
+from timeball.cluster.state.model.records import Execution, Job, JobState, Runs
+from timeball.cluster.state.model.run_facts import definition_of, options_of
 from timeball.cluster.state.model.timetables import was_skipped
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.definitions import Options

@@ -32,16 +32,13 @@ from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.http.messages import Format
 from timeball.cluster.state.indexes.deadlines import deadline_of
 from timeball.cluster.state.indexes.identities import Identities
+from timeball.cluster.state.model.attempts import Attempt, Outcome
 from timeball.cluster.state.model.batches import batch_size
 from timeball.cluster.state.model.durable import parked_bytes
 from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.previous_success import previous_success_of
-from timeball.cluster.state.model.records import (
-    Attempt,
-    Execution,
-    ExecutionState,
-    Origin,
-    Outcome,
+from timeball.cluster.state.model.records import Execution, ExecutionState, Origin
+from timeball.cluster.state.model.run_facts import (
     definition_of,
     limits_of,
     options_of,

@@ -17,7 +17,8 @@ from timeball.cluster.api.views.timetable_history import (
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.explain import explain_fires
 from timeball.cluster.schedule.timetable import walk
-from timeball.cluster.state.model.records import Execution, Job, Origin, OutcomeKind, origin_of
+from timeball.cluster.state.model.records import Execution, Job, Origin, OutcomeKind
+from timeball.cluster.state.model.run_facts import origin_of
 from timeball.cluster.state.model.schedule_history import known_since
 from timeball.cluster.state.schema.definitions import FormerTimetable, Timetable
 from timeball.cluster.state.schema.operations import OccurrenceOutcome

@@ -17,16 +17,16 @@ from timeball.cluster.api.views.durable import Caller, waits_of
 from timeball.cluster.api.views.schedules import begins_with_planned, times_to_skip, upcoming
 from timeball.cluster.schedule.coming_runs import later_runs
 from timeball.cluster.schedule.explain import Fire, explain_fires, explain_from
+from timeball.cluster.state.model.attempts import UNCOUNTED
 from timeball.cluster.state.model.records import (
-    UNCOUNTED,
     Execution,
     ExecutionState,
     Job,
     Origin,
     OutcomeKind,
     Recurrence,
-    origin_of,
 )
+from timeball.cluster.state.model.run_facts import origin_of
 from timeball.cluster.state.model.timetables import outcome_of, owed_immediate_ms
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS

@@ -20,7 +20,8 @@ from timeball.cluster.state.indexes import named_limits
 from timeball.cluster.state.indexes.named_limits import Obstacle
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.counts import add_count, remove_from
-from timeball.cluster.state.model.records import Execution, limits_of
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.run_facts import limits_of
 from timeball.cluster.state.schema.named_limits import LimitKey, LimitUse, Uses
 from timeball.wheel.rotation import TurnPosition
 

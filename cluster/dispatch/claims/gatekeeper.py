@@ -47,7 +47,8 @@ from timeball.cluster.state.indexes.named_limits import TOO_MANY_KEYS, Obstacle
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.batches import batch_size
 from timeball.cluster.state.model.counts import remove_from
-from timeball.cluster.state.model.records import Execution, definition_of, options_of, timeout_of
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.run_facts import definition_of, options_of, timeout_of
 from timeball.cluster.state.schema.durable import FOREVER_MS, CheckpointStatus
 from timeball.cluster.state.schema.named_limits import LimitUse, Uses
 from timeball.wheel import TimingWheel

@@ -9,7 +9,8 @@ from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable
 
 from timeball.cluster.state.indexes.key_holders import key_right
-from timeball.cluster.state.model.records import Execution, Job, definition_of
+from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.model.run_facts import definition_of
 
 _Key = tuple[str, str]
 """A queue and a concurrency key."""

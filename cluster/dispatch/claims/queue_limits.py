@@ -27,7 +27,8 @@ from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.batches import batch_size
 from timeball.cluster.state.model.counts import add_count
-from timeball.cluster.state.model.records import Execution, Job, limits_of
+from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.model.run_facts import limits_of
 from timeball.cluster.state.model.sizes import delivery_bytes
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.named_limits import Uses

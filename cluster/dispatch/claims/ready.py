@@ -26,7 +26,8 @@ from timeball.cluster.dispatch.claims.roster import Roster
 from timeball.cluster.state.apply.queues import is_resumption
 from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
 from timeball.cluster.state.model.counts import add_count
-from timeball.cluster.state.model.records import Execution, definition_of, payload_of
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.run_facts import definition_of, payload_of
 from timeball.cluster.state.model.sizes import delivery_bytes
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.wheel import NOTHING, Tasks

@@ -45,8 +45,8 @@ from timeball.cluster.state.model.records import (
     OutcomeKind,
     Recurrence,
     Runs,
-    origin_of,
 )
+from timeball.cluster.state.model.run_facts import origin_of
 from timeball.cluster.state.model.timetables import owed_immediate_ms
 from timeball.cluster.state.schema.definitions import Timetable
 from timeball.cluster.state.schema.operations import Adjustment, Advance, OccurrenceOutcome

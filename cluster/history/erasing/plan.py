@@ -26,13 +26,8 @@ from timeball.cluster.history.erasing.records import Record, find_all, of_archiv
 from timeball.cluster.history.erasing.selection import Selection
 from timeball.cluster.history.lookups import required
 from timeball.cluster.services.scope import ScopedCall
-from timeball.cluster.state.model.records import (
-    Execution,
-    ExecutionState,
-    Job,
-    has_failed,
-    run_details,
-)
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job
+from timeball.cluster.state.model.run_facts import has_failed, run_details
 from timeball.cluster.state.model.workflows import Subgraph, Workflow, WorkflowState, workflow_id_of
 from timeball.cluster.state.schema.notifications import NOTIFICATION_TAG
 from timeball.cluster.wire.ids import encode_workflow_id, execution_state, id_of

@@ -9,7 +9,8 @@ from typing import Final
 
 from timeball.cluster.state.apply import leases
 from timeball.cluster.state.apply.durable import pins
-from timeball.cluster.state.model.records import Execution, Outcome
+from timeball.cluster.state.model.attempts import Outcome
+from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.state.schema.operations import Decline, Failure

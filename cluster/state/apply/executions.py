@@ -27,9 +27,8 @@ from timeball.cluster.state.model.records import (
     OutcomeKind,
     Recurrence,
     Runs,
-    has_failed,
-    origin_of,
 )
+from timeball.cluster.state.model.run_facts import has_failed, origin_of
 from timeball.cluster.state.model.sizes import execution_bytes, kept_bytes
 from timeball.cluster.state.model.timetables import first_in_line, is_in_series, shares_line
 from timeball.cluster.state.model.transitions import TransitionEvent, move

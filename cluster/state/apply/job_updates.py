@@ -42,8 +42,8 @@ from timeball.cluster.state.model.records import (
     OutcomeKind,
     Recurrence,
     Runs,
-    origin_of,
 )
+from timeball.cluster.state.model.run_facts import origin_of
 from timeball.cluster.state.model.schedule_history import begin_recording, record_timetable
 from timeball.cluster.state.model.schedule_migration import immediate_ms_of
 from timeball.cluster.state.model.schedule_records import (

@@ -42,19 +42,13 @@ from timeball.cluster.state.apply.timetables import died
 from timeball.cluster.state.indexes.dedup import RememberedClaim
 from timeball.cluster.state.indexes.durable import Need, Shortage
 from timeball.cluster.state.model import dead_reasons
+from timeball.cluster.state.model.attempts import UNCOUNTED, Attempt, Outcome
 from timeball.cluster.state.model.backoff import backoff_ms
 from timeball.cluster.state.model.batches import refund_if_shared
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
-from timeball.cluster.state.model.records import (
-    UNCOUNTED,
-    Attempt,
-    Execution,
-    ExecutionState,
-    Outcome,
-    may_repeat,
-    retry_of,
-)
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.run_facts import may_repeat, retry_of
 from timeball.cluster.state.model.timetables import waits
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent, move
 from timeball.cluster.state.schema import bounds, feature_levels

@@ -21,7 +21,9 @@ from msgspec.structs import replace
 from timeball.cluster.state.apply import queues
 from timeball.cluster.state.apply.durable import tables
 from timeball.cluster.state.indexes.named_limits import TOO_MANY_KEYS, Obstacle
-from timeball.cluster.state.model.records import Attempt, Execution, limits_of
+from timeball.cluster.state.model.attempts import Attempt
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.run_facts import limits_of
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus, WriteStatus

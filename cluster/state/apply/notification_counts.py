@@ -10,13 +10,8 @@ parent has *handled* it when it stores a further checkpoint, or succeeds.
 import msgspec
 from msgspec.structs import replace
 
-from timeball.cluster.state.model.records import (
-    Execution,
-    ExecutionState,
-    Job,
-    has_failed,
-    options_of,
-)
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job
+from timeball.cluster.state.model.run_facts import has_failed, options_of
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema import feature_levels

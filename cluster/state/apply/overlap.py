@@ -21,8 +21,8 @@ from timeball.cluster.state.model.records import (
     Origin,
     OutcomeKind,
     Recurrence,
-    origin_of,
 )
+from timeball.cluster.state.model.run_facts import origin_of
 from timeball.cluster.state.model.timetables import (
     first_in_line,
     is_ahead,

@@ -15,14 +15,8 @@ from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
 from timeball.cluster.state.model.expiry import EXPIRED
-from timeball.cluster.state.model.records import (
-    Execution,
-    ExecutionState,
-    Job,
-    definition_of,
-    options_of,
-    payload_of,
-)
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job
+from timeball.cluster.state.model.run_facts import definition_of, options_of, payload_of
 from timeball.cluster.state.model.sizes import reaction_bytes
 from timeball.cluster.state.model.workflows import ID_PREFIX, SKIPPED, Subgraph
 from timeball.cluster.state.schema import feature_levels

@@ -27,8 +27,8 @@ from timeball.cluster.state.model.records import (
     Job,
     JobState,
     Runs,
-    run_details,
 )
+from timeball.cluster.state.model.run_facts import run_details
 from timeball.cluster.state.model.schedule_history import record_outcome
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.timetables import outcome_of

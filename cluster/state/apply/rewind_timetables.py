@@ -25,8 +25,8 @@ from timeball.cluster.state.model.records import (
     OutcomeKind,
     Recurrence,
     Runs,
-    origin_of,
 )
+from timeball.cluster.state.model.run_facts import origin_of
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.timetables import outcome_of
 from timeball.cluster.state.schema.bounds import HISTORY_KEPT

@@ -19,8 +19,8 @@ from timeball.cluster.state.model.records import (
     Origin,
     OutcomeKind,
     Recurrence,
-    origin_of,
 )
+from timeball.cluster.state.model.run_facts import origin_of
 from timeball.cluster.state.model.schedule_records import copy_record, go_on_from
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import feature_levels

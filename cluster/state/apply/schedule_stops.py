@@ -10,7 +10,8 @@ from timeball.cluster.state.apply.executions import skip_occurrence
 from timeball.cluster.state.apply.schedule_moves import is_movable
 from timeball.cluster.state.apply.timetables import end_stop, find_timetable, reset_to_present
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.records import Job, Origin, OutcomeKind, Recurrence, origin_of
+from timeball.cluster.state.model.records import Job, Origin, OutcomeKind, Recurrence
+from timeball.cluster.state.model.run_facts import origin_of
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.bounds import MAX_REASON_CHARS
 from timeball.cluster.state.schema.operations import SetStopped

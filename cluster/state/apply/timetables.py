@@ -38,8 +38,8 @@ from timeball.cluster.state.model.records import (
     OutcomeKind,
     Recurrence,
     Runs,
-    origin_of,
 )
+from timeball.cluster.state.model.run_facts import origin_of
 from timeball.cluster.state.model.schedule_history import record_outcome
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES
 from timeball.cluster.state.model.task_schedules import FAILURE

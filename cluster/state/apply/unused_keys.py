@@ -5,7 +5,8 @@ The key has had no effect, so the same request must be able to create the work a
 
 # Compiled with mypyc.
 
-from timeball.cluster.state.model.records import Execution, ExecutionState, Outcome
+from timeball.cluster.state.model.attempts import Outcome
+from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.workflows import ACTIVE, WAITING, Workflow
 from timeball.cluster.state.schema.feature_levels import UNUSED_KEYS
 from timeball.cluster.state.store import Store

@@ -10,7 +10,9 @@ A job that has only one attempt gets no next batch.
 from math import isqrt
 from typing import Final
 
-from timeball.cluster.state.model.records import Attempt, Execution, Outcome, may_repeat
+from timeball.cluster.state.model.attempts import Attempt, Outcome
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.run_facts import may_repeat
 
 _LOST: Final = (Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)
 _LOSSES_UNTIL_ALONE: Final = 2

@@ -7,7 +7,8 @@ The strings are stable: the protocol documents them and the dead-letter filters 
 
 from typing import Final
 
-from timeball.cluster.state.model.records import Attempt, Execution, Outcome
+from timeball.cluster.state.model.attempts import Attempt, Outcome
+from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.definitions import RetryPolicy
 
 NON_RETRYABLE: Final = "non_retryable"

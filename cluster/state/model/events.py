@@ -14,9 +14,9 @@ import msgspec
 from librt.strings import BytesWriter, read_i32_le, read_i64_le, write_i32_le, write_i64_le
 from mypy_extensions import i32, i64
 
+from timeball.cluster.state.model.attempts import Attempt
 from timeball.cluster.state.model.records import (
     DEADLINE_EXCEEDED,
-    Attempt,
     Execution,
     ExecutionState,
     Job,

@@ -10,13 +10,8 @@ For a cancelled execution that may clean up, the expiry is the deadline of its c
 
 from typing import Final
 
-from timeball.cluster.state.model.records import (
-    DEADLINE_EXCEEDED,
-    RUN_OVERDUE,
-    Execution,
-    Origin,
-    origin_of,
-)
+from timeball.cluster.state.model.records import DEADLINE_EXCEEDED, RUN_OVERDUE, Execution, Origin
+from timeball.cluster.state.model.run_facts import origin_of
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 
 EXPIRED: Final = "expired"

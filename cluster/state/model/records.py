@@ -1,6 +1,8 @@
-"""The records of the replicated state: jobs, executions and attempts.
+"""The records of the replicated state: jobs, their executions and their timetables' progress.
 
-Each record is defined once, here. Its layout (`ExecutionRecord`, for example) declares the stored
+They refer to each other, so they share a module. `attempts` follows the same rules.
+
+Each record is defined once. Its layout (`ExecutionRecord`, for example) declares the stored
 fields; add one only at the end, with a default. `stored` and `from_record` convert to and from the
 layout for snapshots and the archive alike, and `rewind` sets the log times back for `repair-time`.
 They name each field, because that compiles to direct accesses. A generated test finds omissions.
@@ -15,16 +17,19 @@ import enum
 from collections.abc import Iterator, Reversible
 from typing import Any, Final
 
-from msgspec.structs import replace
 from mypy_extensions import mypyc_attr
 
+from timeball.cluster.state.model.attempts import (
+    Attempt,
+    AttemptRecord,  # noqa: F401 — named by a layout
+    Outcome,
+)
 from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import (
     ALLOW,
-    AttemptError,
     Definition,
     FormerTimetable,
     Options,
@@ -37,9 +42,7 @@ from timeball.cluster.state.schema.durable import (
     Parked,
     TableRecord,  # noqa: F401 — named by a layout
 )
-from timeball.cluster.state.schema.feature_levels import ONLY_STARTS
 from timeball.cluster.state.schema.layouts import layout, slots
-from timeball.cluster.state.schema.named_limits import PER_TENANT, Uses, for_tenant
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 
 
@@ -63,124 +66,12 @@ class ExecutionState(enum.IntEnum):
     SKIPPED = 6
 
 
-class Outcome(enum.IntEnum):
-    """How an attempt ended."""
-
-    OPEN = 0
-    SUCCEEDED = 1
-    FAILED = 2
-    LEASE_EXPIRED = 3
-    TIMED_OUT = 4
-    RELEASED = 5
-    CANCELLED = 6
-    SUSPENDED = 7  # feature level 7
-
-
-UNCOUNTED: Final = (Outcome.RELEASED, Outcome.SUSPENDED)
-"""The outcomes that use no attempt."""
-
-# Module constants: reading an enum member from its class takes ten times as long.
-_OPEN: Final = Outcome.OPEN
+# A module constant: reading an enum member from its class takes ten times as long.
 _ACTIVE: Final = JobState.ACTIVE
-_DEAD: Final = ExecutionState.DEAD
-_CANCELLED: Final = ExecutionState.CANCELLED
 DEADLINE_EXCEEDED: Final = "deadline_exceeded"
 RUN_OVERDUE: Final = "workflow_deadline_exceeded"
 """The reason of a step that was cancelled at the deadline of its schedule's run."""
 OVERDUE_REASONS: Final = (DEADLINE_EXCEEDED, RUN_OVERDUE)
-
-AttemptRecord: Any = layout(
-    __name__,
-    "AttemptRecord",
-    ("token", "int"),
-    ("worker", "str"),
-    ("lease_ms", "int"),
-    ("claimed_ms", "int"),
-    ("started_ms", "int"),
-    ("finished_ms", "int"),
-    ("outcome", "Outcome"),
-    ("error", "AttemptError | None"),
-    ("number", "int"),
-    ("progress", "bytes"),
-    ("reserved", "bool", False),  # feature level 2
-    ("output", "bytes", b""),  # feature level 4
-)
-
-
-@mypyc_attr(acyclic=True)
-class Attempt:
-    """One lease of an execution and its outcome. Times are log time in epoch ms (0: not yet).
-
-    `claimed_ms` is when the worker may start: the time of the grant, or the due time if the
-    execution was leased ahead. `number` counts from 1 and continues through releases and replays;
-    only the latest attempts are kept. `error` is None unless the worker reported one, which keeps
-    most attempts small. `progress` is the latest reported progress in MessagePack (b"": none).
-    `reserved` means that the worker may buffer the lease (see `leases`). `output` is UTF-8.
-    """
-
-    __slots__ = slots(AttemptRecord)
-
-    def __init__(
-        self,
-        token: int,
-        worker: str,
-        lease_ms: int,
-        claimed_ms: int,
-        number: int = 1,
-        reserved: bool = False,
-    ) -> None:
-        self.token = token
-        self.worker = worker
-        self.lease_ms = lease_ms
-        self.claimed_ms = claimed_ms
-        self.started_ms = 0
-        self.finished_ms = 0
-        self.outcome = _OPEN
-        self.error: AttemptError | None = None
-        self.number = number
-        self.progress = b""
-        self.output = b""
-        self.reserved = reserved
-
-    def stored(self) -> tuple[Any, ...]:
-        """Return the fields of an `AttemptRecord`, without trailing defaults."""
-        fields: tuple[Any, ...] = (
-            self.token,
-            self.worker,
-            self.lease_ms,
-            self.claimed_ms,
-            self.started_ms,
-            self.finished_ms,
-            self.outcome,
-            self.error,
-            self.number,
-            self.progress,
-        )
-        # Here and in every `stored`, an unused field of a later feature level is left out. Nodes of
-        # different releases then write the same bytes for the same state, and their digests agree.
-        if len(self.output) > 0:
-            return (*fields, self.reserved, self.output)
-        return (*fields, True) if self.reserved else fields
-
-    @staticmethod
-    def from_record(record: AttemptRecord) -> Attempt:
-        attempt = Attempt(record.token, record.worker, record.lease_ms, record.claimed_ms)
-        attempt.started_ms = record.started_ms
-        attempt.finished_ms = record.finished_ms
-        attempt.outcome = record.outcome
-        attempt.error = record.error
-        attempt.number = record.number
-        attempt.progress = record.progress
-        attempt.reserved = record.reserved
-        attempt.output = record.output
-        return attempt
-
-    def rewind(self, now_ms: int) -> None:
-        """Set the log times that are later than `now_ms` back to it."""
-        self.claimed_ms = min(self.claimed_ms, now_ms)
-        self.started_ms = min(self.started_ms, now_ms)
-        self.finished_ms = min(self.finished_ms, now_ms)
-
 
 ExecutionRecord: Any = layout(
     __name__,
@@ -523,9 +414,6 @@ class Origin(enum.IntEnum):
     TIMETABLE = 0
     TRIGGER = 1
     BACKFILL = 2
-
-
-_TIMETABLE: Final = Origin.TIMETABLE
 
 
 RecurrenceRecord: Any = layout(
@@ -1073,106 +961,3 @@ class Job:
         if recurrence.moves:
             return not recurrence.awaits_end
         return recurrence.resume_ms > 0 and not recurrence.ended
-
-
-def run_details(execution: Execution) -> RunDetails:
-    """Return what a recurring job forgets about an execution when that is deleted."""
-    recurrence = execution.job.recurrence
-    if recurrence is None:
-        return None, None, None
-    at_ms = execution.nominal_ms
-    asked = recurrence.asked
-    begun = recurrence.begun
-    return (
-        asked.get(at_ms) if asked else None,
-        begun.get(at_ms) if begun else None,
-        recurrence.previous.get(at_ms) if recurrence.previous else None,
-    )
-
-
-def definition_of(execution: Execution) -> Job | Definition:
-    """Return an execution's definition: the job's current one, or the one it started with."""
-    job = execution.job
-    recurrence = job.recurrence
-    if recurrence is None or not recurrence.begun:
-        return job
-    return recurrence.begun.get(execution.nominal_ms, job)
-
-
-def payload_of(execution: Execution) -> bytes:
-    """Return the payload that an execution runs with."""
-    job = execution.job
-    return job.payload if job.recurrence is None else definition_of(execution).payload
-
-
-def timeout_of(execution: Execution) -> int:
-    """Return an execution's time limit per attempt in milliseconds (0: none)."""
-    job = execution.job
-    return job.timeout_ms if job.recurrence is None else definition_of(execution).timeout_ms
-
-
-def retry_of(execution: Execution) -> RetryPolicy:
-    """Return an execution's retry policy."""
-    job = execution.job
-    return job.retry if job.recurrence is None else definition_of(execution).retry
-
-
-def may_repeat(execution: Execution, level: int) -> bool:
-    """Whether an execution whose handler has run may run again without using an attempt.
-
-    One attempt is one start, so no attempt of a job that has only one is refunded. A worker applies
-    that rule to the jobs that it interrupts, because only it knows which have begun.
-    """
-    if level < ONLY_STARTS or retry_of(execution).max_attempts > 1:
-        return True
-    # A durable run only replays what it has stored.
-    return execution.table is not None and len(execution.table.checkpoints) > 0
-
-
-def options_of(execution: Execution) -> Options:
-    """Return its job's options, with the limits, batch key, task and tags that it started with."""
-    options = execution.job.options
-    recurrence = execution.job.recurrence
-    if recurrence is None or not recurrence.begun:
-        return options
-    kept = recurrence.begun.get(execution.nominal_ms)
-    # A definition has no limits if it was kept below feature level 15, and no task below 22.
-    if kept is None or kept.limits is None:
-        return options
-    batch = None if options.batch is None else replace(options.batch, key=kept.batch_key)
-    if kept.task is None:
-        return replace(options, limits=kept.limits, batch=batch)
-    return replace(options, limits=kept.limits, batch=batch, task=kept.task, tags=kept.tags)
-
-
-def queue_of(execution: Execution) -> str:
-    """Return the queue in which an execution runs, or has ended."""
-    kept = definition_of(execution)
-    return kept.queue or execution.job.queue
-
-
-def limits_of(execution: Execution) -> Uses:
-    """Return the uses of named limits that each lease of an execution needs."""
-    job = execution.job
-    options = job.options if job.recurrence is None else options_of(execution)
-    if options is NO_OPTIONS:
-        return ()
-    uses = options.limits
-    for use in uses:
-        if use.key == PER_TENANT:
-            return for_tenant(uses, job.tenant)
-    return uses
-
-
-def has_failed(execution: Execution) -> bool:
-    """Return whether an execution has died, or has ended because of its deadline."""
-    state = execution.state
-    return state is _DEAD or (state is _CANCELLED and execution.missed_deadline)
-
-
-def origin_of(execution: Execution) -> Origin:
-    """Return what created an execution."""
-    recurrence = execution.job.recurrence
-    if recurrence is None or not recurrence.asked:
-        return _TIMETABLE
-    return recurrence.asked.get(execution.nominal_ms, _TIMETABLE)

@@ -11,8 +11,10 @@ is summed once per entry.
 
 from typing import Final
 
+from timeball.cluster.state.model.attempts import Attempt
 from timeball.cluster.state.model.durable import RECORD_BYTES
-from timeball.cluster.state.model.records import Attempt, Execution, Job, Recurrence, payload_of
+from timeball.cluster.state.model.records import Execution, Job, Recurrence
+from timeball.cluster.state.model.run_facts import payload_of
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import (

@@ -24,8 +24,8 @@ from timeball.cluster.state.model.records import (
     Origin,
     OutcomeKind,
     Recurrence,
-    origin_of,
 )
+from timeball.cluster.state.model.run_facts import origin_of
 from timeball.cluster.state.model.schedule_migration import immediate_ms_of
 from timeball.cluster.state.schema.feature_levels import KEY_HOLDERS_FIRST, PUNCTUAL_TIMERS, ROUNDS
 from timeball.cluster.state.schema.operations import OccurrenceOutcome

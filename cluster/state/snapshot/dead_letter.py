@@ -16,10 +16,8 @@ from timeball.cluster.state.model.records import (
     JobState,
     Origin,
     RecurrenceRecord,
-    definition_of,
-    options_of,
-    origin_of,
 )
+from timeball.cluster.state.model.run_facts import definition_of, options_of, origin_of
 from timeball.cluster.state.model.transitions import STOPPED
 from timeball.cluster.state.schema.definitions import Definition
 from timeball.cluster.state.schema.durable import Parent

@@ -8,6 +8,7 @@ import msgspec
 
 from timeball.cluster.state.apply.jobs import shared_policy
 from timeball.cluster.state.indexes.idempotency_keys import UNTIL_ENDED, IdempotencyKey, key_name
+from timeball.cluster.state.model.attempts import Outcome
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.records import (
     NO_EXECUTIONS,
@@ -18,7 +19,6 @@ from timeball.cluster.state.model.records import (
     Job,
     JobRecord,
     JobState,
-    Outcome,
     Runs,
 )
 from timeball.cluster.state.model.sizes import job_bytes

@@ -15,7 +15,7 @@ import pytest
 
 from support.sim.checks.sizes import check_sizes
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import Outcome
+from timeball.cluster.state.model.attempts import Outcome
 from timeball.cluster.state.schema.definitions import At, Cron, Dates, Every, Interval, Window
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import AnyOperation, decode_entry

@@ -227,7 +227,7 @@ RULES = (
     Mutant(
         "an-only-attempt-is-refunded",
         "The cluster refunds no attempt of a job that has only one.",
-        "cluster/state/model/records.py::may_repeat",
+        "cluster/state/model/run_facts.py::may_repeat",
         "retry_of(execution).max_attempts > 1",
         "True",
         ["test_batch_with_one_attempt_is_not_repeated_after_it_is_lost"],

@@ -165,7 +165,7 @@ RULES = (
     Mutant(
         "tenants-share-one-key",
         "A limit for each tenant counts each one apart.",
-        "cluster/state/model/records.py::limits_of",
+        "cluster/state/model/run_facts.py::limits_of",
         "for_tenant(uses, job.tenant)",
         "for_tenant(uses, job.tenant and 'all')",
         ["test_each_tenant_has_its_own_allowance_and_jobs_without_one_pass"],

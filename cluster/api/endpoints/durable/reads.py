@@ -31,7 +31,7 @@ from timeball.cluster.api.views.jobs import has_secrets, masked_call
 from timeball.cluster.api.views.parents import StepContexts
 from timeball.cluster.search.summaries import marked_payload
 from timeball.cluster.state.model.durable import ExecutionTable, checkpoint_bytes, message_bytes
-from timeball.cluster.state.model.records import retry_of, timeout_of
+from timeball.cluster.state.model.run_facts import retry_of, timeout_of
 from timeball.cluster.wire.ids import id_of
 from timeball.cluster.wire.query import CURSOR, LIMIT, Parameter, count_fitting, encode_cursor
 

@@ -18,7 +18,8 @@ from timeball.cluster.state.apply.durable.streams import discard_calls
 from timeball.cluster.state.apply.durable.successors import give_key_back
 from timeball.cluster.state.apply.durable.tables import free_handled_keys, settle
 from timeball.cluster.state.model.durable import ExecutionTable, checkpoint_bytes
-from timeball.cluster.state.model.records import Execution, ExecutionState, has_failed
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.run_facts import has_failed
 from timeball.cluster.state.model.transitions import STOPPED, TERMINAL
 from timeball.cluster.state.schema import durable, feature_levels
 from timeball.cluster.state.schema.api_keys import Scope, in_scope

@@ -24,9 +24,10 @@ from timeball.cluster.state.apply.durable.tables import warn
 from timeball.cluster.state.apply.durable_operations import checkpoints, parking
 from timeball.cluster.state.apply.executions import finish_cancelled, reschedule
 from timeball.cluster.state.apply.queues import has_limited_key
+from timeball.cluster.state.model.attempts import Outcome
 from timeball.cluster.state.model.durable import TABLE_BYTES
 from timeball.cluster.state.model.expiry import expires_ms
-from timeball.cluster.state.model.records import Execution, Outcome
+from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.requests import kept_replies
 from timeball.cluster.state.model.streams import Streams
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent

@@ -18,10 +18,11 @@ from timeball.cluster.state.apply.executions import lease_execution
 from timeball.cluster.state.apply.workflows import lifecycle, steps
 from timeball.cluster.state.apply.workflows.graphs import refusal_of_graph, take_graph
 from timeball.cluster.state.model import workflows as step_states
+from timeball.cluster.state.model.attempts import Attempt
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.previous_success import previous_success_of
-from timeball.cluster.state.model.records import Attempt, Execution, ExecutionState
+from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.timetables import waits
 from timeball.cluster.state.model.workflows import (
     CANCEL_REQUESTED,

@@ -28,15 +28,8 @@ from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.records import (
-    Definition,
-    Execution,
-    Job,
-    JobState,
-    Origin,
-    origin_of,
-    payload_of,
-)
+from timeball.cluster.state.model.records import Definition, Execution, Job, JobState, Origin
+from timeball.cluster.state.model.run_facts import origin_of, payload_of
 from timeball.cluster.state.schema.feature_levels import LASTING_KEYS
 
 _RECORD_BYTES = 1_000

@@ -29,16 +29,10 @@ from timeball.client import ExecutionContext, messages
 from timeball.client.worker.lease import ONLY_START
 from timeball.cluster.state.apply.retention import RETENTION
 from timeball.cluster.state.machine import ApplyResult, StateMachine
+from timeball.cluster.state.model.attempts import Outcome
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.records import (
-    Execution,
-    ExecutionState,
-    Job,
-    Outcome,
-    limits_of,
-    payload_of,
-    retry_of,
-)
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job
+from timeball.cluster.state.model.run_facts import limits_of, payload_of, retry_of
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus
 from timeball.cluster.state.schema.feature_levels import DEAD_HOLDS
 from timeball.cluster.state.schema.workflows import ON_SUCCESS

@@ -19,7 +19,9 @@ from support.sim.checks.entries import unwrapped
 from timeball.client.durable.record.calls import digest_of
 from timeball.cluster.state.apply.limit_usage import uses_of
 from timeball.cluster.state.machine import ApplyResult, StateMachine
-from timeball.cluster.state.model.records import Execution, Outcome, definition_of, limits_of
+from timeball.cluster.state.model.attempts import Outcome
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.run_facts import definition_of, limits_of
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.bounds import MAX_LOOKAHEAD_MS
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus

@@ -16,7 +16,8 @@ from support.sim.clients.base import Client, Environment
 from support.sim.limits import Quota
 from timeball.client import messages
 from timeball.cluster.state.machine import ApplyResult, StateMachine
-from timeball.cluster.state.model.records import Execution, Outcome
+from timeball.cluster.state.model.attempts import Outcome
+from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.feature_levels import ONE_PER_KEY
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, decode_entry
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, RateLimit

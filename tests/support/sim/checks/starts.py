@@ -17,7 +17,7 @@ from support.sim.loop import Process
 from support.sim.mixed.draws import METERED, RATE
 from timeball.client import Client, ExecutionContext
 from timeball.client.messages import Hold, Report
-from timeball.cluster.state.model.records import limits_of
+from timeball.cluster.state.model.run_facts import limits_of
 
 MAX_TRANSIT_MS = 100
 MARGIN_MS = MAX_TRANSIT_MS + 50

@@ -7,7 +7,8 @@ from typing import Any
 from support.sim.checks.entries import unwrapped
 from support.sim.clients.base import DEBOUNCED, DURABLE
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Origin, origin_of
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Origin
+from timeball.cluster.state.model.run_facts import origin_of
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.durable import FOREVER_MS
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, PutJob, decode_entry

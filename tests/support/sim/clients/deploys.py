@@ -43,7 +43,8 @@ from timeball.client.errors import (
 )
 from timeball.cluster.services.node import HOLD_S
 from timeball.cluster.state.machine import ApplyResult, StateMachine
-from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Outcome
+from timeball.cluster.state.model.attempts import Outcome
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.declarations import TaskDeclaration
 from timeball.cluster.state.schema.feature_levels import SERVED_LEVEL

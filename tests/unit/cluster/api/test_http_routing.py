@@ -21,7 +21,8 @@ from timeball.cluster.api.errors.problems import as_timeball_error, problem_resp
 from timeball.cluster.api.pipeline.router import Route, Router
 from timeball.cluster.http.messages import Request
 from timeball.cluster.raft import errors as consensus
-from timeball.cluster.state.model.records import Attempt, Execution, Job, Runs
+from timeball.cluster.state.model.attempts import Attempt
+from timeball.cluster.state.model.records import Execution, Job, Runs
 from timeball.cluster.state.schema.definitions import AttemptError, RetryPolicy
 from timeball.cluster.wire.query import (
     DEFAULT_LIMIT,

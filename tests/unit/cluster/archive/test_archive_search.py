@@ -11,7 +11,8 @@ from timeball.cluster.archive import rows
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.queries import OTHER, Filter, StatisticsQuery
 from timeball.cluster.archive.storage import blocks, reader, statistics
-from timeball.cluster.state.model.records import ExecutionState, JobState, Origin, origin_of
+from timeball.cluster.state.model.records import ExecutionState, JobState, Origin
+from timeball.cluster.state.model.run_facts import origin_of
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.operations import (
     CancelJobs,

@@ -7,7 +7,8 @@ from compatibility.golden.record import DeadLetterArchive, Recorder
 from timeball.cluster.dispatch.recurring.catchup import plan
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.records import ExecutionState, JobState, limits_of, payload_of
+from timeball.cluster.state.model.records import ExecutionState, JobState
+from timeball.cluster.state.model.run_facts import limits_of, payload_of
 from timeball.cluster.state.schema.definitions import Every, KeyRule, Options, Timetable
 from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
 from timeball.cluster.state.schema.operations import (

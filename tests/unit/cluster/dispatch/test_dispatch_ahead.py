@@ -8,7 +8,8 @@ import pytest
 from timeball.cluster.dispatch.claims.lease_ahead import KEEP_LAST_MS
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.raft.errors import OutcomeUnknown, Overloaded
-from timeball.cluster.state.model.records import ExecutionState, Outcome
+from timeball.cluster.state.model.attempts import Outcome
+from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema.bounds import MAX_LOOKAHEAD_MS
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.operations import (

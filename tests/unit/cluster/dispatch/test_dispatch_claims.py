@@ -6,7 +6,8 @@ import pytest
 
 from timeball.cluster.dispatch.interfaces import NotServing, TooManyClaims
 from timeball.cluster.raft.errors import OutcomeUnknown, Overloaded
-from timeball.cluster.state.model.records import ExecutionState, Outcome
+from timeball.cluster.state.model.attempts import Outcome
+from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema.operations import Claim, CreateJobs, NewJob
 
 

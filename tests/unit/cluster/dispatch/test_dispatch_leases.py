@@ -4,7 +4,8 @@ import pytest
 
 from timeball.cluster.dispatch.interfaces import NotServing
 from timeball.cluster.raft.errors import Overloaded
-from timeball.cluster.state.model.records import ExecutionState, Outcome
+from timeball.cluster.state.model.attempts import Outcome
+from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema.operations import Expire, Fail, Failure, NewJob, Release, Start
 from timeball.cluster.state.schema.results import ItemResult
 

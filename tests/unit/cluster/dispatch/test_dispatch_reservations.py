@@ -2,7 +2,8 @@
 
 from timeball.cluster.dispatch.dispatcher import ClaimRequest
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import ExecutionState, Outcome
+from timeball.cluster.state.model.attempts import Outcome
+from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema.definitions import RetryPolicy
 
 

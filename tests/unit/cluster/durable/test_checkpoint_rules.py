@@ -5,8 +5,9 @@ import pytest
 from support.workflows.durable_driver import identity
 from support.workflows.state_driver import JOB
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.attempts import Outcome
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.records import ExecutionState, Outcome
+from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema import bounds, durable
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.definitions import Debounce, Options, RetryPolicy

@@ -3,7 +3,8 @@
 import pytest
 
 from timeball.cluster.state.model import dead_reasons
-from timeball.cluster.state.model.records import ExecutionState, JobState, Outcome, OutcomeKind
+from timeball.cluster.state.model.attempts import Outcome
+from timeball.cluster.state.model.records import ExecutionState, JobState, OutcomeKind
 from timeball.cluster.state.schema.definitions import Every, RetryPolicy, Timetable
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import ExpireHistory, RaiseLevel

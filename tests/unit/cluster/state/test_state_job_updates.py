@@ -3,7 +3,8 @@
 import pytest
 
 from timeball.cluster.state.model.backoff import jitter_offset
-from timeball.cluster.state.model.records import ExecutionState, JobState, definition_of
+from timeball.cluster.state.model.records import ExecutionState, JobState
+from timeball.cluster.state.model.run_facts import definition_of
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.schema.bounds import MAX_PAYLOAD_BYTES, MAX_TIME_MS
 from timeball.cluster.state.schema.create_result import CreateStatus

@@ -6,7 +6,8 @@ import msgspec
 import pytest
 
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import ExecutionState, JobState, Outcome
+from timeball.cluster.state.model.attempts import Outcome
+from timeball.cluster.state.model.records import ExecutionState, JobState
 from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY

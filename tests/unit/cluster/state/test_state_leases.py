@@ -2,7 +2,8 @@
 
 import pytest
 
-from timeball.cluster.state.model.records import ExecutionState, JobState, Outcome
+from timeball.cluster.state.model.attempts import Outcome
+from timeball.cluster.state.model.records import ExecutionState, JobState
 from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.definitions import RetryPolicy
 from timeball.cluster.state.schema.operations import (
