@@ -16,7 +16,7 @@ from hypothesis.internal.conjecture import providers
 from support import patient_nodes
 from support.real_clusters import RealCluster
 from timeball.client.api.base import wall_ms
-from timeball.client.handlers.durable_methods import STRICT_NOTE
+from timeball.client.durable.base.variables import STRICT_NOTE
 from timeball.client.testing.replay_check import ReplayChecks
 from timeball.client.testing.virtual_time import VirtualTime
 from timeball.client.transport import guards

@@ -1,11 +1,11 @@
 """What each public method of `Client` states about itself, with `@reads()` or `@changes()`.
 
 A change goes through the enqueue log of the running execution, from which a durable task's replay
-gets the earlier result; see `handlers.enqueue_log`. A call goes through the log once, in its
+gets the earlier result; see `durable.base.enqueue_log`. A call goes through the log once, in its
 handler's process, however many clients pass it on. The stored log depends on a method's name and
 on its `logged` and `takes`, so these must not change after a release.
 
-A read of one job, workflow or bulk action goes through `handlers.read_log` in the same way.
+A read of one job, workflow or bulk action goes through `durable.base.read_log` in the same way.
 """
 
 import functools

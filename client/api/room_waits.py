@@ -2,7 +2,7 @@
 
 The job waits in its call, so that it starts only once and repeats nothing that it has enqueued.
 Like a task in `result`, it gives up the slot or the limits that the jobs of the full queue need.
-Where it cannot wait, `handlers.enqueue_log` has it run again later.
+Where it cannot wait, `durable.base.enqueue_log` has it run again later.
 """
 
 import logging

@@ -15,8 +15,8 @@ NonRetryable
 from collections.abc import Sequence
 from hashlib import blake2b
 
+from timeball.client.durable.base.read_log import KEEP_IT
 from timeball.client.handlers.outcomes import FailsEveryRun, RetriedAnyway
-from timeball.client.handlers.read_log import KEEP_IT
 from timeball.client.messages import ChildError
 
 

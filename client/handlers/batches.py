@@ -15,10 +15,10 @@ from msgspec.structs import replace
 
 from timeball.client.definitions.headers import headers_in
 from timeball.client.definitions.sensitive import arguments_in, names_in
+from timeball.client.durable.base.suspension import Snooze
 from timeball.client.handlers import service_errors
 from timeball.client.handlers.batch_search import Diagnosis
 from timeball.client.handlers.context import ExecutionContext, RetryLater
-from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
 from timeball.client.handlers.error_groups import is_only, leaves
 from timeball.client.handlers.executors import Handler
 from timeball.client.handlers.outcomes import (
@@ -33,6 +33,7 @@ from timeball.client.handlers.outcomes import (
     requested_delay_ms,
 )
 from timeball.client.messages import MAX_DELAY_MS, Delivery
+from timeball.client.runtime.running import BATCH_NOTE
 from timeball.client.workflows.follow_ups import EncodedFollowUps, FollowUps
 
 type Outcomes = dict[int, msgspec.Raw | BaseException | None]

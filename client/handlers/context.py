@@ -21,21 +21,16 @@ from timeball.client.api.sync_client import SyncClient
 from timeball.client.definitions.headers import headers_in, is_reserved
 from timeball.client.definitions.sensitive import Masker, arguments_in, names_in
 from timeball.client.definitions.times import Duration, duration_ms
+from timeball.client.durable.base.async_calls import DurableMethods
+from timeball.client.durable.base.enqueue_log import Enqueues
+from timeball.client.durable.base.interface import Durable, HasDurable, RunLimits
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers.attempt_output import AttemptOutput, pack_progress
-from timeball.client.handlers.durable_methods import (
-    BATCH_NOTE,
-    Durable,
-    DurableMethods,
-    HasDurable,
-    RunLimits,
-)
-from timeball.client.handlers.enqueue_log import Enqueues
 from timeball.client.messages import Delivery, NewStep, StepContext, clip
 from timeball.client.messages.durations import duration_first, either
 from timeball.client.messages.internal_records import is_internal
 from timeball.client.runtime.mistakes import is_called_by_user, report_to_test
-from timeball.client.runtime.running import EXECUTION
+from timeball.client.runtime.running import BATCH_NOTE, EXECUTION
 from timeball.client.workflows.follow_ups import FollowUp, FollowUps
 from timeball.client.workflows.steps import Steps
 

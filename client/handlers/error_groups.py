@@ -2,8 +2,8 @@
 
 import asyncio
 
+from timeball.client.durable.base.suspension import Snooze
 from timeball.client.handlers.context import ExecutionCancelled
-from timeball.client.handlers.durable_methods import Snooze
 
 
 def leaves(error: BaseException) -> list[BaseException]:

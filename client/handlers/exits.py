@@ -3,7 +3,7 @@
 asyncio lets `SystemExit` and `KeyboardInterrupt` of any task escape from the loop. The worker
 catches them in the handler's own task. For the tasks that a handler starts (`gather`, `wait_for`,
 `TaskGroup`), a task factory turns them into an ordinary exception. Other tasks are not affected.
-The factory also records which task started which, for durable tasks.
+The factory also adds them to `durable.base.task_tree`.
 
 An application may set a factory of its own at any time, as Sentry does. So a worker's loop keeps
 this one outermost, and its `set_task_factory` and `get_task_factory` refer to the one inside.
@@ -12,58 +12,13 @@ this one outermost, and its `set_task_factory` and `get_task_factory` refer to t
 import asyncio
 import sys
 from collections.abc import Callable, Coroutine, Generator
-from itertools import count
 from types import FrameType
-from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary, WeakSet, finalize, ref
+from typing import Any
+from weakref import WeakSet, finalize
 
+from timeball.client.durable.base.task_tree import ORIGINS, TaskFamily, TaskOrigin, place_child
 from timeball.client.handlers.context import CURRENT
-from timeball.client.handlers.durable_methods import INSIDE, SCOPE, Scope
 
-TICKS = count()
-"""Orders the timers, the tasks and the durable calls of handlers."""
-_MAX_PATH = 60
-
-
-class TaskOrigin(NamedTuple):
-    """The handler's own task, the task that started this one, and `TICKS` and `SCOPE` then.
-
-    The references are weak because those tasks can reach this one, which is the key in `ORIGINS`.
-    """
-
-    root: ref[asyncio.Task[Any]]
-    parent: ref[asyncio.Task[Any]]
-    tick: int
-    scope: Scope | None = None
-    path: str = ""
-    """Names it in every replay: "2.1." is the first task of the handler's second. "": unknown."""
-
-
-class TaskFamily(WeakSet[asyncio.Task[Any]]):
-    """The tasks that one handler has started."""
-
-    steps = 0
-    """How often one of them has begun, been resumed or been cancelled."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._started: WeakKeyDictionary[asyncio.Task[Any], int] = WeakKeyDictionary()
-
-    def next_path(self, parent: asyncio.Task[Any], origin: TaskOrigin | None) -> str:
-        """Return the `path` of a task that `parent` starts. The handler's own has no `origin`."""
-        # A replay skips a checkpoint's function, so its tasks must not be counted.
-        if INSIDE.get() is not None:
-            return ""
-        if origin is not None and not 0 < len(origin.path) < _MAX_PATH:
-            return ""
-        self._started[parent] = number = self._started.get(parent, 0) + 1
-        return f"{'' if origin is None else origin.path}{number}."
-
-
-ORIGINS: WeakKeyDictionary[asyncio.Task[Any], TaskOrigin] = WeakKeyDictionary()
-"""Of the tasks that handlers have started."""
-FAMILIES: WeakKeyDictionary[asyncio.Task[Any], TaskFamily] = WeakKeyDictionary()
-"""The same tasks, by their handler's own task."""
 _OBSERVED: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 
 
@@ -132,15 +87,7 @@ class _TaskFactory:
         contained = _Contained(coroutine)
         # A finalizer's task would look like a branch, which changes how a replay is judged.
         if parent is not None and not _is_in_finalizer():
-            origin = ORIGINS.get(parent)
-            root = ref(parent) if origin is None else origin.root
-            context = options.get("context")
-            scope = SCOPE.get() if context is None else context.get(SCOPE)
-            if (family := FAMILIES.get(first := root() or parent)) is None:
-                family = FAMILIES[first] = TaskFamily()
-            path = family.next_path(parent, origin)
-            contained.origin = TaskOrigin(root, ref(parent), next(TICKS), scope, path)
-            contained.family = family
+            contained.origin, contained.family = place_child(parent, options.get("context"))
         task = self._create(loop, contained, options)
         contained.record(task)
         return task

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from timeball.client.api import facts
 from timeball.client.api.proxy import ProxyTarget, Request
-from timeball.client.handlers.enqueue_log import with_encoded_message
+from timeball.client.durable.base.enqueue_log import with_encoded_message
 from timeball.client.messages import STREAMS_CHECKPOINT
 from timeball.client.runtime.running import result_of
 

@@ -36,6 +36,9 @@ import msgspec
 from timeball._system import WINDOWS
 from timeball.client.api.current import use_client
 from timeball.client.api.proxy import client_proxy
+from timeball.client.durable.base.interface import Durable
+from timeball.client.durable.base.sqlalchemy_writes import observe_sqlalchemy
+from timeball.client.durable.base.suspension import Snooze
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers import process_tree
 from timeball.client.handlers.attempt_output import ForwardedOutput
@@ -46,7 +49,6 @@ from timeball.client.handlers.context import (
     WorkerAccess,
     masker_of,
 )
-from timeball.client.handlers.durable_methods import Durable, Snooze
 from timeball.client.handlers.error_frames import ERRORS_NOTE, free_frames, free_later
 from timeball.client.handlers.error_groups import is_only, unwrap_snooze
 from timeball.client.handlers.flask_context import call_isolated
@@ -59,7 +61,6 @@ from timeball.client.handlers.log_capture import (
 )
 from timeball.client.handlers.outcomes import Failed, encode_result, failed, prepare_tracebacks
 from timeball.client.handlers.process_client import ChildCalls, ClientCall, ClientReply
-from timeball.client.handlers.sqlalchemy_writes import observe_sqlalchemy
 from timeball.client.handlers.stop_handlers import STOP_SIGNALS, install_stop_handler
 from timeball.client.handlers.threads import observe_threads, wait_for_outlasting_work
 from timeball.client.handlers.timeouts import AttemptTimedOut, stack_of

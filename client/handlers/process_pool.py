@@ -35,6 +35,8 @@ from typing import Any
 import msgspec
 
 from timeball.client.api.proxy import ProxyTarget
+from timeball.client.durable.base.interface import Durable
+from timeball.client.durable.base.suspension import Suspended
 from timeball.client.handlers import process_tree
 from timeball.client.handlers.batches import for_process
 from timeball.client.handlers.context import (
@@ -44,7 +46,6 @@ from timeball.client.handlers.context import (
     WorkerAccess,
     post,
 )
-from timeball.client.handlers.durable_methods import Durable, Suspended
 from timeball.client.handlers.executors import Handler, scoped
 from timeball.client.handlers.orphan_guard import OrphanGuard
 from timeball.client.handlers.outcomes import Failed, RemoteError

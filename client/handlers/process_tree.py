@@ -21,7 +21,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, NoReturn
 
-from timeball.client.runtime.mistakes import end_postponing_threads
+from timeball.client.runtime.postponed import end_postponing_threads
 
 _PF_EXITING = 4
 _PR_SET_PDEATHSIG = 1

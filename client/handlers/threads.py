@@ -11,18 +11,20 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import Context, copy_context
 from threading import Thread
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
 
+from timeball.client.durable.base.task_tree import ORIGINS, TICKS
+from timeball.client.durable.base.variables import INSIDE, SCOPE
 from timeball.client.handlers.context import CURRENT, ExecutionContext
-from timeball.client.handlers.durable_methods import INSIDE, SCOPE
-from timeball.client.handlers.exits import ORIGINS, TICKS
-from timeball.client.handlers.thread_contexts import context_to_inherit
 from timeball.client.handlers.thread_maskers import pass_masker_to, with_masker
 from timeball.client.runtime.running import IN_POOL, STARTERS, calling_execution
 from timeball.client.transport.scopes import current_loop
 
+PREFIX = "timeball"
+"""Starts the name of each of Timeball's context variables."""
 HANDLER_THREADS: dict[ExecutionContext, Thread] = {}
 """The threads in which plain handlers are running."""
 _STARTED: WeakKeyDictionary[Thread, object] = WeakKeyDictionary()
@@ -162,13 +164,27 @@ def observe_threads() -> None:
                     _STARTED[thread] = context.identity()
         if not (IN_POOL.is_submitting or _is_own(thread)):
             pass_masker_to(thread)
-        if sys.flags.thread_inherit_context:
-            context_to_inherit(is_of_pool=IN_POOL.is_submitting).run(start, thread)
+        if sys.flags.thread_inherit_context:  # the default of free-threaded builds
+            _context_to_inherit().run(start, thread)
         else:
             start(thread)
 
     Thread.start = recording  # type: ignore[method-assign, assignment]
     ThreadPoolExecutor.submit = submitting  # type: ignore[method-assign, assignment]
+
+
+def _context_to_inherit() -> Context:
+    """Return what a new thread may copy: the application's variables, unless it is a pool's.
+
+    A thread may outlast its job, or serve many. With the job's own variables it would then enqueue
+    for the first job's tenant, and stop at that job's cancellation.
+    """
+    context = Context()
+    if not IN_POOL.is_submitting:
+        for variable, value in copy_context().items():
+            if not variable.name.startswith(PREFIX):
+                context.run(variable.set, value)
+    return context
 
 
 def _is_own(thread: Thread) -> bool:

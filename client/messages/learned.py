@@ -1,6 +1,6 @@
 """The format of the `$learned-` records, in which a run keeps what it has read of other jobs.
 
-A worker writes them (`handlers.read_log`), and an erase looks for the jobs that they have copied.
+A worker writes them (`durable.base.read_log`), and an erase looks for the jobs that they copy.
 A record maps "ID QUESTION" to an answer. It is stored as opaque text, so that the cluster does not
 take a copied reference for a stored value.
 """

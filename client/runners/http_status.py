@@ -10,8 +10,8 @@ from contextlib import suppress
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 
+from timeball.client.durable.base.suspension import Snooze
 from timeball.client.handlers.context import NonRetryable, RetryLater
-from timeball.client.handlers.durable_methods import Snooze
 from timeball.client.messages import MAX_DELAY_MS, clip
 from timeball.client.runners.attempt import result_of, tail_text
 

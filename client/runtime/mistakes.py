@@ -1,17 +1,12 @@
 """Warns of a call that works, but is probably not what its author meant."""
 
-import atexit
 import functools
 import inspect
 import logging
-import os
 import sys
-import threading
 import warnings
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
 
+from timeball.client.runtime.mistakes_in_tests import running_test
 from timeball.client.runtime.running import EXECUTION
 
 _LIBRARIES = ("timeball.", "django.tasks.", "django_tasks.")
@@ -32,33 +27,9 @@ class UsageWarning(UserWarning, RuntimeWarning):
     """
 
 
-@dataclass(eq=False)
-class _Test:
-    has_workers: bool
-    error: UsageWarning | None = None
-
-
-_tests: list[_Test] = []
-
-
-@contextmanager
-def reporting_to_test(*, has_workers: bool = False) -> Iterator[None]:
-    """Enable `report_to_test`. At the end, raise a warning that a filter has made an error.
-
-    With `has_workers`, that includes one that has failed an attempt, which a retry would hide.
-    """
-    _tests.append(test := _Test(has_workers))
-    try:
-        yield
-    finally:
-        _tests.remove(test)
-    if test.error is not None:
-        raise test.error
-
-
 def report_to_test(text: str) -> None:
     """In a pytest fixture, also issue a mistake that is otherwise only logged. Never raises."""
-    for test in _tests[-1:]:  # the innermost, from a copy that no other thread can empty
+    if (test := running_test()) is not None:
         try:
             warn_of_mistake(text)
         except UsageWarning as error:
@@ -83,8 +54,9 @@ def warn_of_mistake(
         try:
             warnings.warn(text, category, stacklevel=level)
         except UsageWarning as error:
-            if _tests and _tests[-1].has_workers and EXECUTION.get(None) is not None:
-                _tests[-1].error = error
+            test = running_test()
+            if test is not None and test.has_workers and EXECUTION.get(None) is not None:
+                test.error = error
             raise
         if len(_warned) >= _MAX_REMEMBERED:
             _warned.clear()
@@ -115,38 +87,3 @@ def warn_of_repeated_put() -> None:
         "put_schedule has repeated a schedule that has ended, so nothing runs. To begin another "
         "round, call delete_schedule first, or give the schedule a new `start`"
     )
-
-
-class _Postponed(threading.Timer):
-    """The thread of a `soon_or_at_exit`."""
-
-
-def end_postponing_threads() -> None:
-    """Leave the calls of `soon_or_at_exit` to the exit, so that this process can fork safely."""
-    for thread in threading.enumerate():
-        if isinstance(thread, _Postponed):
-            thread.cancel()
-            thread.join()
-
-
-def soon_or_at_exit(action: Callable[[], None], delay_s: float) -> None:
-    """Postpone a call, such as a warning that the program's next lines may make needless.
-
-    It is made once: in another thread after the delay, or when the process exits before.
-    """
-    pid = os.getpid()
-    first = threading.Lock()
-
-    def call_once() -> None:
-        # A forked child inherits the exit handlers.
-        if os.getpid() == pid and first.acquire(blocking=False):
-            action()
-
-    timer = _Postponed(delay_s, call_once)
-    timer.daemon = True
-    try:
-        timer.start()
-    except RuntimeError:  # the process is exiting, or can have no more threads
-        action()
-    else:
-        atexit.register(call_once)

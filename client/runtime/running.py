@@ -20,6 +20,11 @@ EXECUTION: ContextVar[Any] = ContextVar("timeball_execution")
 SOFT_TIMEOUT: ContextVar[Callable[[], None]] = ContextVar("timeball_soft_timeout_check")
 """Raises `SoftTimeout` if that of the running task is due."""
 
+IN_HOOKS_NOTE = "in hooks"
+"""Whether hooks or middleware are running, and not the task."""
+BATCH_NOTE = "batch"
+"""In the notes of a context, the contexts of the jobs that share its call."""
+
 SLICE_S = 0.05
 GRACE_S = 2.0
 """How long a call of an interrupted task may block. The worker waits longer for the task."""

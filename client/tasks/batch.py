@@ -29,6 +29,7 @@ from typing import Any, Protocol, Union, overload
 import msgspec
 
 from timeball.client.api.sync_client import run_sync
+from timeball.client.durable.base.suspension import Snooze
 from timeball.client.handlers.batches import (
     DIAGNOSIS_NOTE,
     OUTCOMES_NOTE,
@@ -39,7 +40,6 @@ from timeball.client.handlers.batches import (
     snooze_if_told_to_wait,
 )
 from timeball.client.handlers.context import CURRENT, MASKER_NOTE, ExecutionContext, mark_sensitive
-from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
 from timeball.client.handlers.error_groups import unwrap_snooze
 from timeball.client.handlers.executors import RunIn, is_async
 from timeball.client.handlers.outcomes import ResultNotStored, encode_result
@@ -50,6 +50,7 @@ from timeball.client.hooks.registry import AsyncCaller, Hook, call_blocking
 from timeball.client.messages import MAX_BATCH, MAX_DELAY_MS, Batch
 from timeball.client.messages.tasks import batch_key
 from timeball.client.messages.validation import suggestion
+from timeball.client.runtime.running import BATCH_NOTE
 from timeball.client.runtime.signatures import signature_of
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.endings import reaction_arguments

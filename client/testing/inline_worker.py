@@ -17,6 +17,8 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.client.api.sync_client import run_sync
+from timeball.client.durable.base.sqlalchemy_writes import observe_sqlalchemy
+from timeball.client.durable.base.suspension import Snooze
 from timeball.client.durable.record.writers import RunWriter
 from timeball.client.durable.replay.cleanup import is_empty_cleanup
 from timeball.client.durable.run import DurableRun
@@ -24,7 +26,6 @@ from timeball.client.errors import TimeballError
 from timeball.client.handlers.batch_search import BatchSearch
 from timeball.client.handlers.batches import Outcomes, begin_call, call_delivery, diagnose, end_call
 from timeball.client.handlers.context import ExecutionContext, RetryLater, WorkerAccess
-from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
 from timeball.client.handlers.error_groups import is_only, unwrap_snooze
 from timeball.client.handlers.executors import check_importable
 from timeball.client.handlers.outcomes import (
@@ -35,7 +36,6 @@ from timeball.client.handlers.outcomes import (
     is_last_attempt,
     original_error,
 )
-from timeball.client.handlers.sqlalchemy_writes import observe_sqlalchemy
 from timeball.client.handlers.threads import observe_threads
 from timeball.client.hooks.registry import adopting
 from timeball.client.messages import (
@@ -48,6 +48,7 @@ from timeball.client.messages import (
     Success,
     Suspension,
 )
+from timeball.client.runtime.running import BATCH_NOTE
 from timeball.client.tasks import BatchTask
 from timeball.client.testing.catalog import Catalog
 from timeball.client.testing.cluster import NotIdle

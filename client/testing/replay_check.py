@@ -18,16 +18,16 @@ from typing import Any, NamedTuple, NoReturn
 import msgspec
 from msgspec.structs import replace
 
+from timeball.client.durable.base.variables import STRICT_NOTE
 from timeball.client.durable.dry_replay import Replay, dry_replay, dry_replay_blocking
 from timeball.client.durable.errors import CheckpointMismatch
+from timeball.client.durable.observed.user_line import user_line
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.replay.catch_up import END
 from timeball.client.durable.run import DurableRun
 from timeball.client.handlers.context import ExecutionContext, NonRetryable
-from timeball.client.handlers.durable_methods import STRICT_NOTE
 from timeball.client.handlers.executors import Handler, HandlerSpec
 from timeball.client.handlers.outcomes import encode_result, original_error
-from timeball.client.handlers.user_line import user_line
 from timeball.client.messages import Delivery, Durable
 from timeball.client.messages.internal_records import is_internal
 from timeball.client.values.hashes import hash_of
@@ -35,9 +35,7 @@ from timeball.client.values.hashes import hash_of
 _NOTE = "replay difference"
 _SPARE_S = 30.0
 """How much longer than the run its replay may take."""
-_REPLAY_WARNINGS = tuple(
-    f"timeball.client.{module}" for module in ("durable.", "agents.", "handlers.enqueue_log")
-)
+_REPLAY_WARNINGS = "timeball.client.durable.", "timeball.client.agents."
 
 
 class ReplayDiffers(CheckpointMismatch, AssertionError):

@@ -6,8 +6,8 @@ Execution ids are the same in every test, so a call would find the row of an ear
 import secrets
 from functools import partial
 
+from timeball.client.durable.base.variables import KEY_PREFIX_NOTE
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.durable_methods import KEY_PREFIX_NOTE
 from timeball.client.handlers.executors import HandlerSpec, call_with_note
 
 

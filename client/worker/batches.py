@@ -11,14 +11,15 @@ from contextlib import ExitStack, suppress
 from contextvars import Context
 from datetime import timedelta
 
+from timeball.client.durable.base.suspension import Snooze
 from timeball.client.handlers.batch_search import BatchSearch
 from timeball.client.handlers.batches import begin_call, diagnose, end_call
 from timeball.client.handlers.context import ExecutionCancelled
-from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
 from timeball.client.handlers.error_frames import free_later
 from timeball.client.handlers.outcomes import error_type_of, is_last_attempt
 from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.messages import stored_size
+from timeball.client.runtime.running import BATCH_NOTE
 from timeball.client.store.references import places_in
 from timeball.client.worker.lease import NEVER_MS, BatchCall, Lease, Outcome
 from timeball.client.worker.signals import is_caused_by_exit

@@ -22,9 +22,9 @@ from timeball.client.api.client import Client
 from timeball.client.api.stored_values import holds_values, persistently
 from timeball.client.definitions.headers import is_call
 from timeball.client.definitions.sensitive import arguments_in
+from timeball.client.durable.base.suspension import Snooze
 from timeball.client.errors import TooLarge
 from timeball.client.handlers.context import MASKER_NOTE, ExecutionCancelled, NonRetryable
-from timeball.client.handlers.durable_methods import Snooze
 from timeball.client.handlers.soft_timeout.delivery import soft_timeout_deferred
 from timeball.client.messages import (
     MAX_LOADED_BYTES,

@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from timeball.client.handlers.thread_contexts import PREFIX
+from timeball.client.handlers.threads import PREFIX
 
 CLIENT = Path(__file__).resolve().parents[2] / "client"
 

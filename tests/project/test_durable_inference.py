@@ -130,4 +130,4 @@ def test_of_durable_tasks_only_the_observed_package_reads_frames() -> None:
         for path, names in internals_by_module().items()
         if path.startswith("durable/") and any(map(READS.fullmatch, names))
     }
-    assert found == {"durable/observed/introspection.py"}
+    assert found == {"durable/observed/introspection.py", "durable/observed/user_line.py"}

@@ -75,7 +75,7 @@ def import_apps(files: list[str]) -> list:
 
 
 def run_script(name: str, apps: list, shown: str) -> None:
-    from timeball.client.runtime.mistakes import reporting_to_test
+    from timeball.client.runtime.mistakes_in_tests import reporting_to_test
     from timeball.testing import SyncVirtualCluster
 
     output = io.StringIO()  # what tasks print is in the worker's terminal

@@ -22,14 +22,15 @@ from msgspec.structs import replace
 
 from timeball.client.api.facts import LOGGED
 from timeball.client.definitions.named_limits import AnyLimit, Limit, as_limits, resolve_limits
+from timeball.client.durable.base.interface import Durable
+from timeball.client.durable.base.results import Acquired, SyncAcquired
+from timeball.client.durable.base.variables import COLLECTING, INSIDE
 from timeball.client.durable.record.calls import DurableCall, Fields
 from timeball.client.durable.record.checkpoint_values import warn_if_sensitive
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.durable.replay.waits import Waits
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.durable_methods import COLLECTING, INSIDE, Durable
-from timeball.client.handlers.durable_results import Acquired, SyncAcquired
 from timeball.client.messages import PER_TENANT, Checkpoint, LimitUse, digest_of
 from timeball.client.messages.internal_records import CANCELLED, RENEWAL, is_internal
 from timeball.client.runtime.running import calling_execution

@@ -1,6 +1,6 @@
 """Relates the asyncio tasks of a handler: their order, their timers, and what they wait for.
 
-The worker records which task has started which (`handlers.exits`), and here their timers. A plain
+The worker records which task has started which (`base.task_tree`), and here their timers. A plain
 handler may run a loop of its own, which the worker does not observe. All tasks of such a loop count
 as the handler's.
 
@@ -19,10 +19,11 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from timeball.client.durable.base.task_tree import FAMILIES, ORIGINS, TICKS
+from timeball.client.durable.base.variables import INSIDE
 from timeball.client.durable.observed import introspection
 from timeball.client.handlers.context import CURRENT
-from timeball.client.handlers.durable_methods import INSIDE
-from timeball.client.handlers.exits import FAMILIES, ORIGINS, TICKS, contain_exits, is_observed
+from timeball.client.handlers.exits import contain_exits, is_observed
 
 _NOT_DEADLINES = ("asyncio.futures", "timeball.")
 """The modules of the callbacks of `asyncio.sleep`, and of the worker's own timers."""

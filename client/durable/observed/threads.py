@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from threading import Thread
 from typing import NamedTuple
 
+from timeball.client.durable.base.interface import Scope
 from timeball.client.durable.observed import introspection
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.durable_methods import Scope
 from timeball.client.handlers.threads import HANDLER_THREADS, threads_of
 
 _UNKNOWN_S = 5.0

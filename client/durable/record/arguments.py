@@ -15,13 +15,13 @@ from functools import partial
 from itertools import chain, count, takewhile
 from typing import Any
 
+from timeball.client.durable.base.continued_runs import with_earlier_ids
+from timeball.client.durable.base.variables import UNCHECKED_HASH
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.differences import Differences, in_words
 from timeball.client.durable.record.origins import function_of
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.continued_runs import with_earlier_ids
-from timeball.client.handlers.durable_methods import UNCHECKED_HASH
 from timeball.client.messages import Checkpoint, digest_of
 from timeball.client.messages.internal_records import EXACT, TRIED
 from timeball.client.values.hashes import Canonical, Hashes, canonical_hashes

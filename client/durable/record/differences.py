@@ -11,12 +11,12 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import NoReturn
 
+from timeball.client.durable.base.variables import SCRIPT_NOTE
 from timeball.client.durable.errors import CheckpointMismatch, digest_of_key
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.durable_methods import SCRIPT_NOTE
 from timeball.client.messages import Checkpoint
 from timeball.client.messages.internal_records import ACCEPTED
 

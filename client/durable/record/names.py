@@ -3,10 +3,10 @@
 import re
 from dataclasses import dataclass
 
+from timeball.client.durable.base.task_tree import TICKS
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.durable.observed.branches import is_ordered
 from timeball.client.durable.record.calls import DurableCall
-from timeball.client.handlers.exits import TICKS
 from timeball.client.messages import MAX_CHECKPOINT_NAME, MAX_CHECKPOINTS, clip
 from timeball.client.messages.internal_records import is_internal
 

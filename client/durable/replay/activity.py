@@ -5,11 +5,11 @@ import threading
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from timeball.client.durable.base.interface import Scope
 from timeball.client.durable.observed import branches, introspection
 from timeball.client.durable.observed.branches import HandlerTimer, Task
 from timeball.client.durable.observed.threads import Blocked, Threads
 from timeball.client.durable.replay.scopes import Scopes, passive_around
-from timeball.client.handlers.durable_methods import Scope
 from timeball.client.handlers.exits import is_observed
 
 

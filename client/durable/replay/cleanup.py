@@ -16,6 +16,7 @@ from contextlib import suppress
 from itertools import takewhile
 from typing import NoReturn
 
+from timeball.client.durable.base.suspension import Suspended
 from timeball.client.durable.observed.branches import Task
 from timeball.client.durable.observed.introspection import is_in_finally
 from timeball.client.durable.record.calls import DeadlineCall, DurableCall, Fields, ValueCall
@@ -23,7 +24,6 @@ from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.durable.replay.interruptions import is_interrupted
 from timeball.client.durable.replay.sleeps import is_sleep
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
-from timeball.client.handlers.durable_methods import Suspended
 from timeball.client.messages import CLEANUP_CHECKPOINT, Delivery, digest_of
 from timeball.client.messages.internal_records import AGAIN, CUT_SHORT, has_progress, is_internal
 

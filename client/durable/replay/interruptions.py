@@ -22,14 +22,14 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import takewhile
 from typing import NamedTuple
 
+from timeball.client.durable.base.task_tree import TICKS
+from timeball.client.durable.base.variables import CRASH_NOTE
 from timeball.client.durable.errors import CheckpointMismatch
 from timeball.client.durable.observed import branches
 from timeball.client.durable.observed.branches import HandlerTimer, Task
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.durable_methods import CRASH_NOTE
-from timeball.client.handlers.exits import TICKS
 from timeball.client.messages import ENDED_PREFIX, INTERRUPTED, MAX_DELAY_MS, Checkpoint, digest_of
 from timeball.client.messages.internal_records import (
     CANCELLED,

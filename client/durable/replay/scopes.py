@@ -11,10 +11,12 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import count
 
+from timeball.client.durable.base.interface import Scope
+from timeball.client.durable.base.task_tree import ORIGINS
+from timeball.client.durable.base.variables import SCOPE
 from timeball.client.durable.observed.branches import Task, current_branch
 from timeball.client.durable.record.names import MAX_NAME
-from timeball.client.handlers.durable_methods import SCOPE, Scope
-from timeball.client.handlers.exits import ORIGINS, record_later_tasks
+from timeball.client.handlers.exits import record_later_tasks
 from timeball.client.messages import clip
 from timeball.client.messages.internal_records import is_internal
 from timeball.client.transport.scopes import ContextValue, current_loop

@@ -15,9 +15,9 @@ import math
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
+from timeball.client.durable.base.task_tree import TICKS
 from timeball.client.durable.observed.branches import is_ordered
 from timeball.client.durable.record.table import CheckpointTable
-from timeball.client.handlers.exits import TICKS
 from timeball.client.handlers.threads import running_branch
 from timeball.client.messages import Checkpoint
 

@@ -32,6 +32,7 @@ from msgspec.structs import replace
 
 from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.times import Duration
+from timeball.client.durable.base.suspension import Suspended
 from timeball.client.durable.errors import BlockTimeout, CheckpointError
 from timeball.client.durable.observed import branches
 from timeball.client.durable.observed.branches import HandlerTimer, Task, current_branch
@@ -50,7 +51,6 @@ from timeball.client.durable.replay.sequencer import MAX_REPLAY_WAIT_S
 from timeball.client.durable.replay.sleeps import is_sleep
 from timeball.client.durable.replay.waits import Waits
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.durable_methods import Suspended
 from timeball.client.messages import ENDED_PREFIX, time_limit_key
 from timeball.client.messages.internal_records import DEADLINE, EXPIRED, FIRST, SURPLUS
 from timeball.client.transport.scopes import current_loop

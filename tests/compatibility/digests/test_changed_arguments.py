@@ -12,8 +12,8 @@ import pytest
 from msgspec.structs import replace
 
 from timeball.client import Cron, TaskFailed, Worker, current_execution, task
+from timeball.client.durable.base import enqueue_log
 from timeball.client.durable.record import arguments
-from timeball.client.handlers import enqueue_log
 from timeball.client.tasks.periodic import PeriodicTasks
 from timeball.client.testing import VirtualCluster
 from timeball.client.values import record_defaults

@@ -11,13 +11,13 @@ from collections.abc import Awaitable
 from concurrent.futures import Future
 from contextlib import suppress
 
+from timeball.client.durable.base.suspension import Suspended
 from timeball.client.durable.methods.transactions.call import TransactionCall
 from timeball.client.durable.observed.branches import SPREAD_STEPS
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.durable.replay.waits import FULL_QUEUE_MS, Waits
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.durable_methods import Suspended
 from timeball.client.transport.scopes import current_loop
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from timeball.client import Client, messages
 from timeball.client.api import facts
-from timeball.client.handlers.enqueue_log import _result_type
+from timeball.client.durable.base.enqueue_log import _result_type
 from timeball.client.transport.flow import TrafficClass
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.routes import ENDPOINTS

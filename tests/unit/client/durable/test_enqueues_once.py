@@ -20,7 +20,7 @@ from timeball.client import (
     current_execution,
     task,
 )
-from timeball.client.handlers import enqueue_log
+from timeball.client.durable.base import enqueue_log
 from timeball.client.testing import VirtualCluster
 
 MINUTE = HOUR / 60

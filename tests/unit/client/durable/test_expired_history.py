@@ -24,7 +24,7 @@ from timeball.client import (
     task,
 )
 from timeball.client.api import facts
-from timeball.client.handlers.read_log import ReadLog
+from timeball.client.durable.base.read_log import ReadLog
 from timeball.testing import VirtualCluster
 
 REJECT = Idempotency(on_duplicate="reject")

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from timeball.client import JobFailed, NotFound, Retry, Workflow, current_execution, task
-from timeball.client.handlers.read_log import ReadLog
+from timeball.client.durable.base.read_log import ReadLog
 from timeball.testing import VirtualCluster
 
 DAY = timedelta(days=1)

@@ -21,7 +21,7 @@ from timeball.client import (
     use_client,
 )
 from timeball.client.api.facts import Read
-from timeball.client.handlers.read_log import MAX_BYTES, ReadLog
+from timeball.client.durable.base.read_log import MAX_BYTES, ReadLog
 from timeball.testing import RecordingCluster, VirtualCluster
 
 LONG = timedelta(days=9)

@@ -24,8 +24,8 @@ from timeball.client import (
     task,
 )
 from timeball.client.api.stored_values import StoreCalls
+from timeball.client.durable.base.variables import KEY_PREFIX_NOTE
 from timeball.client.fencing import sqlite
-from timeball.client.handlers.durable_methods import KEY_PREFIX_NOTE
 from timeball.client.testing import ImmediateCluster, VirtualCluster
 
 LATE = Retry(max_attempts=3, initial_ms=HOUR, max_ms=HOUR)

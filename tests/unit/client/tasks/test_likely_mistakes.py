@@ -14,6 +14,7 @@ import pytest
 from timeball import App, Every, Retry, Workflow, current_execution, task
 from timeball.client import SyncTaskJob, TaskJob, UsageWarning, Worker, current_sync_client
 from timeball.client.runtime import mistakes
+from timeball.client.runtime.mistakes_in_tests import reporting_to_test
 
 HOUR = timedelta(hours=1)
 
@@ -171,7 +172,7 @@ def test_look_at_a_job_that_cannot_keep_it_from_running_is_silent(timeball_immed
 
 
 def test_error_filter_fails_the_test_but_not_the_job(timeball_immediate):
-    with pytest.raises(UsageWarning, match="holds a slot"), mistakes.reporting_to_test():
+    with pytest.raises(UsageWarning, match="holds a slot"), reporting_to_test():
         result = polls_its_own_queue.enqueue().result()
     assert result == "scheduled"
 
@@ -183,7 +184,7 @@ async def test_error_filter_fails_the_test_although_a_worker_retries_the_job(tim
             mistakes.warn_of_mistake("probably a mistake")
 
     async with Worker(timeball_cluster.client(), tasks=[impatient]):
-        with pytest.raises(UsageWarning), mistakes.reporting_to_test(has_workers=True):
+        with pytest.raises(UsageWarning), reporting_to_test(has_workers=True):
             await (await impatient.aenqueue()).result()
 
 

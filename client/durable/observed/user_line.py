@@ -9,8 +9,8 @@ from traceback import walk_stack
 from types import FrameType
 from typing import Any
 
+from timeball.client.durable.base.task_tree import ORIGINS
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.exits import ORIGINS
 from timeball.client.handlers.threads import HANDLER_THREADS
 from timeball.client.handlers.timeouts import awaiting_frames
 from timeball.client.runtime.running import IN_POOL

@@ -43,8 +43,8 @@ from timeball.client import messages
 from timeball.client.api.base import job_id_of
 from timeball.client.api.facts import BY_HANDLE, LOGGED, JobExpired, Read, Send, as_logged, id_in
 from timeball.client.definitions.sensitive import names_in
+from timeball.client.durable.base.variables import INSIDE
 from timeball.client.errors import NotFound
-from timeball.client.handlers.durable_methods import INSIDE
 from timeball.client.messages import Checkpoint, Problem, learned
 from timeball.client.messages.durable import INTERRUPTED
 from timeball.client.messages.internal_records import ENQUEUED, HANDLES_KEY, LEARNED, is_internal

@@ -30,10 +30,11 @@ from timeball.client.api.job_keywords import CREATE_FIELDS
 from timeball.client.api.refused_jobs import raise_if_refused, with_refusals
 from timeball.client.api.room_waits import lacks_room
 from timeball.client.definitions.named_limits import name_and_key
+from timeball.client.durable.base.continued_runs import with_earlier_ids
+from timeball.client.durable.base.read_log import ReadLog
+from timeball.client.durable.base.suspension import Snooze
+from timeball.client.durable.base.variables import INSIDE, UNCHECKED
 from timeball.client.errors import InvalidRequest, Overloaded, TimeballError, from_problem
-from timeball.client.handlers.continued_runs import with_earlier_ids
-from timeball.client.handlers.durable_methods import IN_HOOKS_NOTE, INSIDE, UNCHECKED, Snooze
-from timeball.client.handlers.read_log import ReadLog
 from timeball.client.messages import (
     SMALL_VALUE_BYTES,
     UNSTATED,
@@ -45,7 +46,7 @@ from timeball.client.messages import (
 from timeball.client.messages.base import DERIVED_ID_SUFFIX
 from timeball.client.messages.durable import RANDOM_ID_PREFIX
 from timeball.client.messages.internal_records import ENQUEUED, LOST
-from timeball.client.runtime.running import calling_execution
+from timeball.client.runtime.running import IN_HOOKS_NOTE, calling_execution
 from timeball.client.transport.encoding import encode_request
 from timeball.client.transport.scopes import ContextValue
 from timeball.client.values.earlier_messages import as_hashed, earlier_encodings

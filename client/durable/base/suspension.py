@@ -1,0 +1,42 @@
+"""The exceptions with which a handler leaves its worker, to run again later."""
+
+from datetime import timedelta
+from typing import Any
+
+from timeball.client.definitions.times import Duration, duration_ms
+from timeball.client.messages import MAX_DELAY_MS
+from timeball.client.messages.durations import duration_first, either
+from timeball.client.runtime.running import BATCH_NOTE, EXECUTION
+
+
+class Suspended(BaseException):
+    """Unwinds a plain handler whose execution suspends. An async one is cancelled instead.
+
+    `except Exception` does not catch it, and the execution suspends even if the handler does.
+    """
+
+
+class Snooze(Suspended):
+    """Raise this in a handler to run it again later: `Snooze(timedelta(…))`.
+
+    Unlike `RetryLater`, it uses no attempt and records no failure.
+    """
+
+    is_in_step = False
+    """Whether the function of a step has raised it, so that the next run takes the same path."""
+
+    @duration_first
+    def __init__(self, delay_ms: Duration | None = None, *, delay: timedelta | None = None) -> None:
+        self.delay_ms = max(duration_ms(either("delay", delay, delay_ms), "delay_ms"), 0)
+        if self.delay_ms > MAX_DELAY_MS:
+            raise ValueError(f"delay_ms must be at most {MAX_DELAY_MS}, got {self.delay_ms}")
+        super().__init__(self.delay_ms)
+        context = EXECUTION.get(None)
+        if context and context.worker_access is not None and BATCH_NOTE not in context.notes:
+            # The run learns of it now, so that it counts even if the handler catches it. A batch
+            # has no durable run, and its worker snoozes each job instead.
+            context.start_durable().expect(self)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # Pickling sends it from a handler's process to the worker.
+        return Snooze, (timedelta(milliseconds=self.delay_ms),)
