@@ -3,8 +3,6 @@
 The backport is used if it is in `INSTALLED_APPS`.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING
 

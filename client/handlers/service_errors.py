@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from socket import gaierror
+lazy from email.utils import parsedate_to_datetime
 
 from timeball.client.handlers.context import RETRY_AFTER_MARK, NonRetryable, RetryLater
 from timeball.client.handlers.outcomes import is_non_retryable, requested_delay_ms
@@ -172,8 +173,6 @@ def _retry_after_s(headers: Mapping[str, str]) -> float | None:
         return float(headers["retry-after"])
     with suppress(KeyError, ValueError, OverflowError):
         text = headers["retry-after"]
-        from email.utils import parsedate_to_datetime  # slow to import
-
         date = parsedate_to_datetime(text)
         return (date.replace(tzinfo=date.tzinfo or UTC) - datetime.now(UTC)).total_seconds()
     return None

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+lazy from multiprocessing import current_process
 
 
 @contextmanager
@@ -17,8 +18,6 @@ def passing_on(name: str, value: object) -> Iterator[None]:
 
     It must consist of built-in types, so that a process that never uses it imports nothing for it.
     """
-    from multiprocessing import current_process
-
     process: Any = current_process()
     # A new process gets a shallow copy of `_config`, so each value needs a key of its own.
     key = name, process.pid, id(value)

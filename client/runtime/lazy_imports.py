@@ -20,8 +20,11 @@ from pathlib import PurePath
 from types import LazyImportType
 from typing import Any
 lazy import pkgutil
+lazy from importlib.metadata import distributions
 
 _TASK_LIBRARIES = {"timeball", "django.tasks", "django_tasks"}
+_OWN_LIBRARIES = {"aiohttp", "yarl"}
+"""The client imports these lazily. Not every program should pay for reading their metadata."""
 _REGISTRATIONS = ("before_enqueue", ".codec(")
 _FALSE_AT_IMPORT = ("TYPE_CHECKING", "typing.TYPE_CHECKING", "__name__ == '__main__'")
 
@@ -143,7 +146,7 @@ class _Sources:
     def is_of_program(self, name: str) -> bool:
         """Whether this is a module, and no library's. An installed one must depend on Timeball."""
         top = _top(name)
-        if _is_bundled(name) or (spec := self._spec(top)) is None:
+        if _is_bundled(name) or top in _OWN_LIBRARIES or (spec := self._spec(top)) is None:
             return False
         place = spec.origin or next(iter(spec.submodule_search_locations or ()), "")
         if {"site-packages", "dist-packages"}.intersection(PurePath(place).parts):
@@ -235,8 +238,6 @@ def _imports_in(source: str, package: str) -> frozenset[str]:
 @functools.lru_cache(maxsize=1)
 def _dependent_packages(path: tuple[str, ...]) -> set[str]:
     """Return the top-level names of the installed distributions that require Timeball."""
-    from importlib.metadata import distributions
-
     requirement = re.compile(r"^Requires-Dist: *timeball(?![\w.-])", re.IGNORECASE | re.MULTILINE)
     return {
         file.parts[0].removesuffix(".py")

@@ -6,8 +6,6 @@ a fact that starts with "requires" or "returns" is a demand on the caller, and a
 released may not gain one. A requirement may be dropped.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Describes the Python interface: the names, members and arguments that the reference shows."""
 
-from __future__ import annotations
-
 import ast
 import enum
 import functools

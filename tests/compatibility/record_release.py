@@ -7,8 +7,6 @@ sample application. Of its JSON files, it writes only what differs from the prev
 It also replaces `interface/`, with which only the next release is compared.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

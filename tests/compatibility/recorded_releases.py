@@ -4,8 +4,6 @@ A part of a release, such as `stored`, is a JSON object. Its file has the keys t
 changed, and null for those that are gone. A part that has not changed has no file.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

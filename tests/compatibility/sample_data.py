@@ -4,8 +4,6 @@ Everything that is still open (leases, retries, schedules, keys) lasts for an ho
 records do not change while a test reads them.
 """
 
-from __future__ import annotations
-
 import base64
 import io
 import time

@@ -1,7 +1,5 @@
 """Describes the command line, the HTTP API, the metrics, the configuration and stored records."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import importlib

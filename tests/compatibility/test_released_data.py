@@ -4,8 +4,6 @@ Three real nodes run in this process, on the real disk and over TCP. Their wall 
 the moment at which the recorded cluster stopped, so no lease, key or record has expired meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

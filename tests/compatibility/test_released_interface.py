@@ -1,7 +1,5 @@
 """What the previous release documented is still offered, and stored records keep their layout."""
 
-from __future__ import annotations
-
 import functools
 
 import msgspec

@@ -81,3 +81,32 @@ def test_every_exported_name_is_listed_and_can_be_imported():
     assert set(timeball.client.__all__) <= set(dir(timeball.client))
     assert [name for name in timeball.client.__all__ if not hasattr(timeball.client, name)] == []
     assert not hasattr(timeball.client, "Wroker")
+
+
+def _output_of(program):
+    command = [sys.executable, "-P", "-c", program]
+    return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.split()
+
+
+@pytest.mark.slow
+def test_a_programs_filter_may_make_every_lazy_import_eager():
+    program = """
+import sys
+sys.set_lazy_imports_filter(lambda importer, *_: not importer.startswith("timeball"))
+sys.modules["psutil"] = None
+import timeball
+print(*sys.modules)
+import timeball.client.cli, timeball.client.runners, timeball.testing
+"""
+    assert "timeball.client.worker" in _output_of(program)
+
+
+@pytest.mark.slow
+def test_freezing_the_time_loads_no_optional_library():
+    program = """
+import sys, freezegun, timeball.testing
+with freezegun.freeze_time():
+    print(*sys.modules)
+"""
+    optional = {"asgiref", "django", "numpy", "obstore", "pydantic", "sqlalchemy"}
+    assert optional.isdisjoint(_output_of(program))

@@ -6,6 +6,7 @@ import re
 import sys
 from pathlib import Path
 from typing import IO
+lazy import tempfile
 
 if sys.platform == "win32":
     import shutil
@@ -53,8 +54,6 @@ def open_nameless(size: int) -> IO[bytes]:
     if sys.platform == "linux" and hasattr(os, "memfd_create"):  # no directory need be writable
         file = open(os.memfd_create("timeball"), "r+b")  # noqa: SIM115 (the caller closes it)
     else:
-        import tempfile  # slow to import
-
         file = tempfile.TemporaryFile()  # noqa: SIM115
     file.truncate(size)
     file.seek(size)

@@ -1,7 +1,5 @@
 """Runs Python with the code of this checkout, or of an earlier commit."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 It runs on every release since 0.13.0. `processes.record_digests` runs it as a script.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterator

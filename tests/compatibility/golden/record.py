@@ -4,8 +4,6 @@ Run `python tests/compatibility/golden/record.py` to record the journal of the h
 level. The journal of a released level is never recorded again.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import random

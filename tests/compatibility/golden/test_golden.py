@@ -4,8 +4,6 @@ A released journal is never recorded again. If its outcome changed, the nodes of
 diverge during an upgrade.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import json
 from pathlib import Path

@@ -12,8 +12,6 @@ events is told as the list of them. `# …` are comments. Each conversation is h
 once with the leader and once with a follower. In an entity tag, `.*` matches the body's hash.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Nodes and programs as real processes, each of an earlier release or of this checkout."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 Run `make test-upgrade`, or this module with the names of some scenarios. It needs the git history.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

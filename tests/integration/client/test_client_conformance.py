@@ -1,7 +1,5 @@
 """One conformance suite for `Client` and `SyncClient`, through a faulty relay to a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import socket

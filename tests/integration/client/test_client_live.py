@@ -1,7 +1,5 @@
 """The client library against a real cluster: three processes, real sockets, SIGKILL."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A zombie's write is refused by the database: real leases, real tokens, real stores."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Fences in PostgreSQL, on a real server: older tokens refused, effects done once, under races."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

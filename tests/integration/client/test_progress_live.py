@@ -1,7 +1,5 @@
 """Progress travels from a handler through the log to the execution's view."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """`timeball worker` as a process on a real cluster, and its guide, whose examples run."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Workers against real nodes in real time: blocked loops, threads, child processes and crashes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

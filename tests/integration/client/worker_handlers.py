@@ -1,7 +1,5 @@
 """Process handlers that start children. As a program: a worker for them, given URLs and a queue."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """A scripted HTTP peer on loopback and a loop whose time passes only when nothing else happens."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import threading

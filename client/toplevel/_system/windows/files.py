@@ -1,6 +1,7 @@
 """Files and their locks on Windows."""
 
 import sys
+lazy import tempfile
 
 if sys.platform == "win32":
     import ctypes
@@ -102,8 +103,6 @@ if sys.platform == "win32":
 
     def open_report() -> tuple[int, int]:
         """Use a deleted file. A pipe would block its reader, and its writer after 4 KiB."""
-        import tempfile  # slow to import
-
         descriptor, path = tempfile.mkstemp(prefix="timeball-")
         os.close(descriptor)
         try:

@@ -1,7 +1,5 @@
 """The client against scripted peers on loopback: retries, failover, lost responses, pages."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

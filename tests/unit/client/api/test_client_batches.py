@@ -1,7 +1,5 @@
 """`gather_creates_ms`: one request within the limits, and a result for each caller."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

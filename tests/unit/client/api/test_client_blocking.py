@@ -1,7 +1,5 @@
 """The synchronous client: in step with the asynchronous one, and its transport on loopback."""
 
-from __future__ import annotations
-
 import inspect
 import socket
 import threading

@@ -1,7 +1,5 @@
 """One client under many long polls, many calls, and several event loops."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from concurrent.futures import ThreadPoolExecutor

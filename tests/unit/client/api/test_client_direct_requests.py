@@ -1,7 +1,5 @@
 """A worker's requests go to the leader directly, and leave a silent one within an election."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

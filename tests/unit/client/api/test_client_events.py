@@ -1,7 +1,5 @@
 """Following the event stream: what a client does when nodes fail, lag, forget or fall silent."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 

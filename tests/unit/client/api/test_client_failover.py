@@ -1,7 +1,5 @@
 """The rules of failing over, in virtual time."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """The retry loop of one request, driven step by step without sockets or real time."""
 
-from __future__ import annotations
-
 from random import Random
 
 import msgspec

@@ -1,7 +1,5 @@
 """Middleware around creates and handlers, and traces that travel with a task's job."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

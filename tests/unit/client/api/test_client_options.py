@@ -1,7 +1,5 @@
 """Optional job settings, through the client library and on the command line."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

@@ -1,7 +1,5 @@
 """OpenTelemetry: baggage reaches every kind of handler, and spans follow the conventions."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Handler progress: which values are accepted, and that heartbeats carry them."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

@@ -1,7 +1,5 @@
 """Queues in the client and on the command line, against a scripted peer on loopback."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Reports: the client expands a minimal response, and explains a route that a server lacks."""
 
-from __future__ import annotations
-
 from timeball.client.messages import Hold, NewJob, Success
 from timeball.client.testing import VirtualCluster
 

@@ -1,7 +1,5 @@
 """Concurrent creates share requests by default, and each call still behaves as if it were alone."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tasks: the submitted payload, how a worker decodes it, and which arguments are rejected."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from dataclasses import dataclass

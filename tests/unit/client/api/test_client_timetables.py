@@ -1,7 +1,5 @@
 """The calls of recurring jobs, mostly against scripted peers on loopback."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """The calls and commands of dead letters, against a scripted peer."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The command line against a scripted peer on loopback."""
 
-from __future__ import annotations
-
 import json
 from importlib.metadata import EntryPoint
 

@@ -1,7 +1,5 @@
 """Times in the past, and the cells of a CSV export."""
 
-from __future__ import annotations
-
 import csv
 import io
 import time

@@ -1,7 +1,5 @@
 """Retry policies on the command line."""
 
-from __future__ import annotations
-
 import click
 import pytest
 from click.testing import CliRunner

@@ -1,7 +1,5 @@
 """The command line for schedules and recurring jobs, against a scripted peer on loopback."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

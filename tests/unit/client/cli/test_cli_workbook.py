@@ -1,7 +1,5 @@
 """`execution export --format excel` writes a workbook that holds every value unchanged."""
 
-from __future__ import annotations
-
 import io
 import re
 import zipfile

@@ -1,7 +1,5 @@
 """`timeball worker` and its options, against a scripted peer on loopback."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What the command line shows of workers, and of tasks that wait for one."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

@@ -1,7 +1,5 @@
 """The samples of the guide to idempotent tasks reject stale and repeated writes."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Fences in SQLite: an older token's write is refused, an effect is done once."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """The command runner, with real processes. Tests wait for exits instead of timing them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """The runners' pure parts: execution details, results, timeouts, throttling and statuses."""
 
-from __future__ import annotations
-
 import time
 
 import msgspec

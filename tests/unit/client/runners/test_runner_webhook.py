@@ -1,7 +1,5 @@
 """The webhook runner against a loopback server, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from contextlib import asynccontextmanager

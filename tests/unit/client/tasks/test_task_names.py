@@ -1,7 +1,5 @@
 """Task names and the list of workers, through the public client and real workers."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -1,7 +1,5 @@
 """An ordinary job does not pay for the features that its task does not use."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The virtual cluster in plain tests: its loop runs only while the test calls."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

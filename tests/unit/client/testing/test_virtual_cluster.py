@@ -1,7 +1,5 @@
 """The virtual cluster: real workers and clients on a real node, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from datetime import UTC, datetime, timedelta

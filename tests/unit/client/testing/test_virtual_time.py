@@ -1,7 +1,5 @@
 """Virtual time: what it patches in the loop, when it waits in real time, and how it ends."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """What commands print and handlers log, from the worker to the execution's view."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import logging

@@ -1,7 +1,5 @@
 """The traceback that is reported with a failed attempt."""
 
-from __future__ import annotations
-
 from timeball.client.handlers.outcomes import MAX_FRAMES, backtrace_of
 from timeball.client.messages import MAX_BACKTRACE
 

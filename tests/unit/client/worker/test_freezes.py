@@ -1,7 +1,5 @@
 """A machine stands still, with its node, its worker and the callers that wait for them."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

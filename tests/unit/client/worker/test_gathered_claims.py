@@ -1,7 +1,5 @@
 """A worker gathers its claims in a flow of ordinary jobs, and other work does not wait for that."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """The worker against scripted peers on loopback, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """How much a claim gets: bursts are spread, and backlogs, distance and streams make it large."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """The quiet and terminate instructions, in the worker, the client and the command line."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from itertools import pairwise

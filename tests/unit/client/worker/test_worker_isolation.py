@@ -1,7 +1,5 @@
 """A handler cannot harm its worker, and misuse of a worker gets a clear error; in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

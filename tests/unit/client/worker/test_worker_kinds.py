@@ -1,7 +1,5 @@
 """Handlers in threads and processes: real ones, against scripted peers, in real time."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

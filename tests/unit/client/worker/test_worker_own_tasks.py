@@ -1,7 +1,5 @@
 """Each async handler has an asyncio task of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import inspect

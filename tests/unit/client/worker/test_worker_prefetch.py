@@ -1,7 +1,5 @@
 """Prefetch against a real node in virtual time: fast for short jobs, fair and safe for the rest."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import AsyncExitStack, suppress

@@ -1,7 +1,5 @@
 """A worker of several queues, what it claims ahead, and how its leases end; in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Handlers that outlast their timeout, and jobs whose worker has died, against a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading
