@@ -3,13 +3,13 @@
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import datetime, timedelta
-from typing import Any, Concatenate, NoReturn, overload
+from typing import Any, Concatenate, NoReturn, TypeForm, cast, overload
 
 from timeball.client.definitions.named_limits import AnyLimit
 from timeball.client.definitions.times import Duration
 from timeball.client.durable.base.blocking_calls import BlockingCalls
 from timeball.client.durable.base.interface import (
-    CLOSE_NAME,
+    ANY_TYPE,
     AsyncResult,
     HasDurable,
     StreamNames,
@@ -24,7 +24,7 @@ from timeball.client.workflows.steps import Step
 
 
 class DurableMethods(HasDurable):
-    """The methods of `ExecutionContext` for durable tasks. Their False is `blocking`."""
+    """Each method passes its call to the lease's `Durable`, which it creates on first use."""
 
     __slots__ = ()
 
@@ -52,42 +52,21 @@ class DurableMethods(HasDurable):
             CheckpointMismatch: The call differs from the stored ones, or the stored value does not
                 fit the annotation. The run is then parked.
         """
-        return self.start_durable().start("checkpoint", False, name, function, args, kwargs)
+        return self.start_durable().checkpoint(name, (function, args, kwargs), blocking=False)
 
     def sleep(self, name: str, duration: timedelta | datetime, /) -> Coroutine[Any, Any, None]:
         """Suspend for a timedelta from the first call, or until a datetime."""
-        call: Coroutine[Any, Any, None] = self.start_durable().start("sleep", False, name, duration)
-        return call
+        return self.start_durable().sleep(name, duration, blocking=False)
 
-    @overload
-    def receive[T](
+    def receive[T = Any](
         self,
         name: str,
-        value_type: type[T],
+        value_type: TypeForm[T] = ANY_TYPE,
         /,
         *,
         timeout: timedelta | None = None,
         timeout_ms: Duration | None = None,
-    ) -> Coroutine[Any, Any, T]: ...
-    @overload
-    def receive(
-        self,
-        name: str,
-        value_type: Any = ...,
-        /,
-        *,
-        timeout: timedelta | None = None,
-        timeout_ms: Duration | None = None,
-    ) -> Coroutine[Any, Any, Any]: ...
-    def receive(
-        self,
-        name: str,
-        value_type: Any = Any,
-        /,
-        *,
-        timeout: timedelta | None = None,
-        timeout_ms: Duration | None = None,
-    ) -> Any:
+    ) -> Coroutine[Any, Any, T]:
         """Return the value of the next message of this name. Suspend until there is one.
 
         A union does not convert a value that one of its members already accepts: "2030-01-02"
@@ -99,25 +78,17 @@ class DurableMethods(HasDurable):
                 A new one that does not fit is skipped, with a warning.
         """
         limit = either("timeout", timeout, timeout_ms)
-        return self.start_durable().start("receive", False, name, value_type, limit)
+        return self.start_durable().receive(name, (value_type, limit), blocking=False)
 
-    @overload
-    def call[T](
-        self, name: str, job: Step[T], /, *, inherit: bool = False, streams: StreamNames = ()
-    ) -> Coroutine[Any, Any, T]: ...
-    @overload
-    def call(
-        self, name: str, job: NewJob, /, *, inherit: bool = False, streams: StreamNames = ()
-    ) -> Coroutine[Any, Any, Any]: ...
-    def call(
+    def call[T = Any](
         self,
         name: str,
-        job: Step[Any] | NewJob,
+        job: Step[T] | NewJob,
         /,
         *,
         inherit: bool = False,
         streams: StreamNames = (),
-    ) -> Any:
+    ) -> Coroutine[Any, Any, T]:
         """Create a child job exactly once, suspend until it ends, and return its result.
 
         `job` is ``task.step(…)`` or a `NewJob`. Raises `ChildFailed` if it does not succeed.
@@ -127,7 +98,7 @@ class DurableMethods(HasDurable):
         What the child writes to the `streams` that are named here also appears in this job's
         streams of the same names, or of the names that a dict maps them to.
         """
-        return self.start_durable().start("call", False, name, job, inherit, streams)
+        return self.start_durable().call(name, job, inherit, streams, blocking=False)
 
     @overload
     def wait_for[T](self, name: str, job: AsyncResult[T], /) -> Coroutine[Any, Any, T]: ...
@@ -141,19 +112,11 @@ class DurableMethods(HasDurable):
         `job` is a handle, or an id for an untyped result. Unlike the child of a `call`, that job is
         never cancelled or replayed with this one. Raises `JobFailed` if it does not succeed.
         """
-        return self.start_durable().start("wait_for", False, name, job)
+        return self.start_durable().wait_for(name, job, blocking=False)
 
-    @overload
-    def receive_request[T](
-        self, name: str, value_type: type[T], /, *, timeout: timedelta | None = None
-    ) -> Coroutine[Any, Any, TaskRequest[T]]: ...
-    @overload
-    def receive_request(
-        self, name: str, value_type: Any = ..., /, *, timeout: timedelta | None = None
-    ) -> Coroutine[Any, Any, TaskRequest[Any]]: ...
-    def receive_request(
-        self, name: str, value_type: Any = Any, /, *, timeout: timedelta | None = None
-    ) -> Any:
+    def receive_request[T = Any](
+        self, name: str, value_type: TypeForm[T] = ANY_TYPE, /, *, timeout: timedelta | None = None
+    ) -> Coroutine[Any, Any, TaskRequest[T]]:
         """Like `receive`, but return a `TaskRequest`, whose reply `job.ask` waits for.
 
         A request that does not fit `value_type` is rejected, and the wait begins again.
@@ -161,49 +124,21 @@ class DurableMethods(HasDurable):
         Raises:
             ReceiveTimeout: None arrived within `timeout`.
         """
-        return self.start_durable().receive_request(False, name, value_type, timeout)
+        return self.start_durable().receive_request(name, (value_type, timeout), blocking=False)
 
-    @overload
-    def ask[T](
-        self,
-        name: str,
-        job: JobCreated | str,
-        topic: str,
-        value: Any,
-        reply_type: type[T],
-        /,
-        *,
-        wait: timedelta | None = None,
-        message_id: str | None = None,
-        value_type: Any = None,
-    ) -> Coroutine[Any, Any, T]: ...
-    @overload
-    def ask(
+    def ask[T = Any](
         self,
         name: str,
         job: JobCreated | str,
         topic: str,
         value: Any = None,
-        reply_type: Any = ...,
+        reply_type: TypeForm[T] = ANY_TYPE,
         /,
         *,
         wait: timedelta | None = None,
         message_id: str | None = None,
         value_type: Any = None,
-    ) -> Coroutine[Any, Any, Any]: ...
-    def ask(
-        self,
-        name: str,
-        job: JobCreated | str,
-        topic: str,
-        value: Any = None,
-        reply_type: Any = Any,
-        /,
-        *,
-        wait: timedelta | None = None,
-        message_id: str | None = None,
-        value_type: Any = None,
-    ) -> Any:
+    ) -> Coroutine[Any, Any, T]:
         """Like `job.ask`, but send exactly once, suspend until the reply, and store it.
 
         `job` is a handle or its `id`. Uncaught, `RequestFailed` and `ReplyTimeout` are not retried.
@@ -211,8 +146,8 @@ class DurableMethods(HasDurable):
         This job gets its own copy of the reply as soon as it is given, so the asked job is free to
         restart.
         """
-        message = topic, value, message_id, value_type
-        return self.start_durable().ask(False, name, job, reply_type, wait, message)
+        sent = topic, value, message_id, value_type
+        return self.start_durable().ask(name, job, sent, (reply_type, wait), blocking=False)
 
     def close_inbox(self) -> Coroutine[Any, Any, bool]:
         """Stop accepting messages, unless one is unread. Return whether the inbox is closed.
@@ -220,10 +155,7 @@ class DurableMethods(HasDurable):
         Return from the task after True, and go on receiving after False. Once it is closed,
         `send_message` raises, and `send_or_start` creates a job that begins after this one.
         """
-        call: Coroutine[Any, Any, bool] = self.start_durable().start(
-            "close_inbox", False, CLOSE_NAME
-        )
-        return call
+        return self.start_durable().close_inbox(blocking=False)
 
     def acquire(self, name: str, /, *limits: AnyLimit) -> Coroutine[Any, Any, Acquired]:
         """Take from all these limits for the step that follows. Suspend until they all allow it.
@@ -237,9 +169,7 @@ class DurableMethods(HasDurable):
         Raises:
             CheckpointError: A cost can never fit, or the API key may not use a limit.
         """
-        acquisitions = self.start_durable().acquisitions
-        call: Coroutine[Any, Any, Acquired] = acquisitions.acquire(name, limits, False)
-        return call
+        return self.start_durable().acquisitions.acquire(name, limits, blocking=False)
 
     def hold_limit(
         self, limit: AnyLimit, until: timedelta | datetime, /
@@ -258,7 +188,7 @@ class DurableMethods(HasDurable):
                 "run.hold_limit is async; in a plain function, write run.sync.hold_limit"
             )
         # A hold stores nothing, so a batch function may make one. `start_durable` would refuse it.
-        return self.limit_holder().hold_limit(limit, until, False)
+        return self.limit_holder().hold_limit(limit, until, blocking=False)
 
     @overload
     def transaction[**P, T](
@@ -296,7 +226,9 @@ class DurableMethods(HasDurable):
         Raises:
             TransactionInDoubt: The database is unreachable, or lacks the table.
         """
-        return self.start_durable().transaction(False, name, database, function, args, kwargs)
+        return self.start_durable().transaction(
+            name, database, (function, args, kwargs), blocking=False
+        )
 
     def first(self, *waits: Awaitable[Any]) -> Coroutine[Any, Any, tuple[str, Any]]:
         """Wait for the first of several waits. Return its name and outcome.
@@ -305,8 +237,7 @@ class DurableMethods(HasDurable):
         stored, and raises as it would alone. The others are withdrawn: their messages stay unread,
         and their children are cancelled.
         """
-        winner: Coroutine[Any, Any, tuple[str, Any]] = self.start_durable().first(waits, False)
-        return winner
+        return self.start_durable().first(waits, blocking=False)
 
     def timeout(
         self, name: str, duration: timedelta | datetime, /
@@ -320,8 +251,7 @@ class DurableMethods(HasDurable):
         Raises:
             BlockTimeout: The block has not finished in time. This is a `TimeoutError`.
         """
-        limit: AbstractAsyncContextManager[None] = self.start_durable().timeout(name, duration)
-        return limit
+        return self.start_durable().timeout(name, duration)
 
     def patched(self, name: str, /) -> Coroutine[Any, Any, bool]:
         """Return False if the run had passed this point before a deploy added it, and else True.
@@ -329,8 +259,7 @@ class DurableMethods(HasDurable):
         The answer is stored, so every replay gets the same. Each pass of a loop has an answer of
         its own. Another line that asks for the same name in the same scope gets the latest answer.
         """
-        answer: Coroutine[Any, Any, bool] = self.start_durable().patched(name, False)
-        return answer
+        return self.start_durable().patched(name, blocking=False)
 
     def write(self, stream: str, value: Any, /, *, value_type: Any = None) -> None:
         """Append an item to a stream, which `job.stream` reads. It needs no `await`.
@@ -394,13 +323,9 @@ class DurableMethods(HasDurable):
         """
         self.start_durable().restart(value, value_type)
 
-    @overload
-    def restart_value[T, D](self, value_type: type[T], default: D, /) -> T | D: ...
-    @overload
-    def restart_value(self, value_type: Any, default: Any, /) -> Any: ...
-    def restart_value(self, value_type: Any, default: Any, /) -> Any:
+    def restart_value[T, D](self, value_type: TypeForm[T], default: D, /) -> T | D:
         """Return the value of the last `restart`, or `default` if there has been none."""
-        return self.start_durable().restart_value(value_type, default)
+        return cast("T | D", self.start_durable().restart_value(value_type, default))
 
     @property
     def sync(self) -> BlockingCalls:

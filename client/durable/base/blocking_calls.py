@@ -3,14 +3,15 @@
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager
 from datetime import datetime, timedelta
-from typing import Any, Concatenate, overload
+from typing import Any, Concatenate, TypeForm, overload
 
 from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.named_limits import AnyLimit
 from timeball.client.definitions.times import Duration
 from timeball.client.durable.base.interface import (
-    CLOSE_NAME,
+    ANY_TYPE,
     AsyncResult,
+    Call,
     Durable,
     HasDurable,
     StreamNames,
@@ -49,64 +50,38 @@ class BlockingCalls:
         self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any
     ) -> Any:
         """Like `ExecutionContext.checkpoint`. A plain function runs in this thread."""
-        return self._durable.start("checkpoint", True, name, function, args, kwargs)
+        return run_sync(self._durable.checkpoint(name, (function, args, kwargs), blocking=True))
 
     def sleep(self, name: str, duration: timedelta | datetime, /) -> None:
         """Like `ExecutionContext.sleep`."""
-        self._durable.start("sleep", True, name, duration)
+        run_sync(self._durable.sleep(name, duration, blocking=True))
 
-    @overload
-    def receive[T](
+    def receive[T = Any](
         self,
         name: str,
-        value_type: type[T],
+        value_type: TypeForm[T] = ANY_TYPE,
         /,
         *,
         timeout: timedelta | None = None,
         timeout_ms: Duration | None = None,
-    ) -> T: ...
-    @overload
-    def receive(
-        self,
-        name: str,
-        value_type: Any = ...,
-        /,
-        *,
-        timeout: timedelta | None = None,
-        timeout_ms: Duration | None = None,
-    ) -> Any: ...
-    def receive(
-        self,
-        name: str,
-        value_type: Any = Any,
-        /,
-        *,
-        timeout: timedelta | None = None,
-        timeout_ms: Duration | None = None,
-    ) -> Any:
+    ) -> T:
         """Like `ExecutionContext.receive`."""
         limit = either("timeout", timeout, timeout_ms)
-        return self._durable.start("receive", True, name, value_type, limit)
+        call: Call[T] = self._durable.receive(name, (value_type, limit), blocking=True)
+        return run_sync(call)
 
-    @overload
-    def call[T](
-        self, name: str, job: Step[T], /, *, inherit: bool = False, streams: StreamNames = ()
-    ) -> T: ...
-    @overload
-    def call(
-        self, name: str, job: NewJob, /, *, inherit: bool = False, streams: StreamNames = ()
-    ) -> Any: ...
-    def call(
+    def call[T = Any](
         self,
         name: str,
-        job: Step[Any] | NewJob,
+        job: Step[T] | NewJob,
         /,
         *,
         inherit: bool = False,
         streams: StreamNames = (),
-    ) -> Any:
+    ) -> T:
         """Like `ExecutionContext.call`."""
-        return self._durable.start("call", True, name, job, inherit, streams)
+        call: Call[T] = self._durable.call(name, job, inherit, streams, blocking=True)
+        return run_sync(call)
 
     @overload
     def wait_for[T](self, name: str, job: AsyncResult[T], /) -> T: ...
@@ -116,21 +91,16 @@ class BlockingCalls:
     def wait_for(self, name: str, job: JobCreated | str, /) -> Any: ...
     def wait_for(self, name: str, job: Any, /) -> Any:
         """Like `ExecutionContext.wait_for`."""
-        return self._durable.start("wait_for", True, name, job)
+        return run_sync(self._durable.wait_for(name, job, blocking=True))
 
-    @overload
-    def receive_request[T](
-        self, name: str, value_type: type[T], /, *, timeout: timedelta | None = None
-    ) -> SyncTaskRequest[T]: ...
-    @overload
-    def receive_request(
-        self, name: str, value_type: Any = ..., /, *, timeout: timedelta | None = None
-    ) -> SyncTaskRequest[Any]: ...
-    def receive_request(
-        self, name: str, value_type: Any = Any, /, *, timeout: timedelta | None = None
-    ) -> Any:
+    def receive_request[T = Any](
+        self, name: str, value_type: TypeForm[T] = ANY_TYPE, /, *, timeout: timedelta | None = None
+    ) -> SyncTaskRequest[T]:
         """Like `ExecutionContext.receive_request`."""
-        return self._durable.receive_request(True, name, value_type, timeout)
+        call: Call[SyncTaskRequest[T]] = self._durable.receive_request(
+            name, (value_type, timeout), blocking=True
+        )
+        return run_sync(call)
 
     def ask(
         self,
@@ -146,22 +116,21 @@ class BlockingCalls:
         value_type: Any = None,
     ) -> Any:
         """Like `ExecutionContext.ask`."""
-        message = topic, value, message_id, value_type
-        return self._durable.ask(True, name, job, reply_type, wait, message)
+        sent = topic, value, message_id, value_type
+        return run_sync(self._durable.ask(name, job, sent, (reply_type, wait), blocking=True))
 
     def close_inbox(self) -> bool:
         """Like `ExecutionContext.close_inbox`."""
-        is_closed: bool = self._durable.start("close_inbox", True, CLOSE_NAME)
-        return is_closed
+        return run_sync(self._durable.close_inbox(blocking=True))
 
     def acquire(self, name: str, /, *limits: AnyLimit) -> SyncAcquired:
         """Like `ExecutionContext.acquire`."""
-        acquired: SyncAcquired = self._durable.acquisitions.acquire(name, limits, True)
-        return acquired
+        call: Call[SyncAcquired] = self._durable.acquisitions.acquire(name, limits, blocking=True)
+        return run_sync(call)
 
     def hold_limit(self, limit: AnyLimit, until: timedelta | datetime, /) -> None:
         """Like `ExecutionContext.hold_limit`."""
-        run_sync(self._context.limit_holder().hold_limit(limit, until, True))
+        run_sync(self._context.limit_holder().hold_limit(limit, until, blocking=True))
 
     @overload
     def transaction[**P, T](
@@ -187,7 +156,9 @@ class BlockingCalls:
         self, name: str, database: object, function: Any, /, *args: Any, **kwargs: Any
     ) -> Any:
         """Like `ExecutionContext.transaction`. A plain function runs in this thread."""
-        return self._durable.transaction(True, name, database, function, args, kwargs)
+        return run_sync(
+            self._durable.transaction(name, database, (function, args, kwargs), blocking=True)
+        )
 
     def first(self, waits: Callable[[], Iterable[Awaitable[Any]]], /) -> tuple[str, Any]:
         """Like `ExecutionContext.first`, with a function that returns the async calls."""
@@ -197,18 +168,15 @@ class BlockingCalls:
         # without an event loop.
         with ContextValue(COLLECTING, True):
             calls = list(waits())
-        winner: tuple[str, Any] = self._durable.first(calls, True)
-        return winner
+        return run_sync(self._durable.first(calls, blocking=True))
 
     def timeout(self, name: str, duration: timedelta | datetime, /) -> AbstractContextManager[None]:
         """Like `ExecutionContext.timeout`, for a `with` block.
 
         A thread cannot be interrupted, so the limit ends a wait, or the block's next durable call.
         """
-        limit: AbstractContextManager[None] = self._durable.timeout(name, duration)
-        return limit
+        return self._durable.timeout(name, duration)
 
     def patched(self, name: str, /) -> bool:
         """Like `ExecutionContext.patched`."""
-        answer: bool = self._durable.patched(name, True)
-        return answer
+        return run_sync(self._durable.patched(name, blocking=True))

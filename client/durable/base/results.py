@@ -6,7 +6,7 @@ from typing import Any, Protocol, Self
 from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.named_limits import AnyLimit
 
-Respond = Callable[[Any, Any, BaseException | str | None], Any]
+Respond = Callable[[Any, Any, BaseException | str | None], Coroutine[Any, Any, None]]
 """Makes the durable call that stores a value with its annotation, or an error."""
 
 
@@ -30,14 +30,12 @@ class TaskRequest[T](_Received[T]):
 
     def reply(self, value: Any = None, *, value_type: Any = None) -> Coroutine[Any, Any, None]:
         """Store the reply, which the asker then gets. `value_type` is as in `send_message`."""
-        call: Coroutine[Any, Any, None] = self._respond(value, value_type, None)
-        return call
+        return self._respond(value, value_type, None)
 
     def reject(self, error: BaseException | str) -> Coroutine[Any, Any, None]:
         """Reply with an error. The asker gets its class name and text in a `RequestFailed`."""
         # The error is never None, which would store a reply.
-        call: Coroutine[Any, Any, None] = self._respond(None, None, error or "")
-        return call
+        return self._respond(None, None, error or "")
 
 
 class SyncTaskRequest[T](_Received[T]):
@@ -45,11 +43,11 @@ class SyncTaskRequest[T](_Received[T]):
 
     def reply(self, value: Any = None, *, value_type: Any = None) -> None:
         """Like `TaskRequest.reply`."""
-        self._respond(value, value_type, None)
+        run_sync(self._respond(value, value_type, None))
 
     def reject(self, error: BaseException | str) -> None:
         """Like `TaskRequest.reject`."""
-        self._respond(None, None, error or "")
+        run_sync(self._respond(None, None, error or ""))
 
 
 class Share(Protocol):

@@ -22,12 +22,13 @@ from msgspec.structs import replace
 
 from timeball.client.api.facts import LOGGED
 from timeball.client.definitions.named_limits import AnyLimit, Limit, as_limits, resolve_limits
-from timeball.client.durable.base.interface import Durable
+from timeball.client.durable.base.interface import Call
 from timeball.client.durable.base.results import Acquired, SyncAcquired
 from timeball.client.durable.base.variables import COLLECTING, INSIDE
-from timeball.client.durable.record.calls import DurableCall, Fields
+from timeball.client.durable.record.calls import DurableCall, Fields, Start
 from timeball.client.durable.record.checkpoint_values import warn_if_sensitive
 from timeball.client.durable.record.decision import Decision
+from timeball.client.durable.record.names import checked_name
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.durable.replay.waits import Waits
 from timeball.client.handlers.context import ExecutionContext
@@ -57,6 +58,7 @@ def uses_of(
 class AcquireCall(DurableCall):
     """`acquire`. `wrap` makes its result."""
 
+    label = "acquire"
     # The cluster stores an acquisition as a sleep that ends when its limits allow it.
     kind = "sleep"
     takes_limits = True
@@ -88,13 +90,13 @@ class Acquisitions:
 
     def __init__(
         self,
-        run: Durable,
+        start: Start,
         context: ExecutionContext,
         decision: Decision,
         table: CheckpointTable,
         waits: Waits,
     ) -> None:
-        self._run = run
+        self._start = start
         self._context = context
         self._table = table
         self._share = partial(_Share, context, decision, table, waits)
@@ -107,8 +109,7 @@ class Acquisitions:
         self._unused: set[DurableCall] = set()
         """The acquisitions that no call has followed yet."""
 
-    def acquire(self, name: str, limits: Sequence[AnyLimit], blocking: bool) -> Any:
-        """Make the call. Return its outcome with `blocking`, and else a coroutine."""
+    def acquire(self, name: str, limits: Sequence[AnyLimit], blocking: bool) -> Call[Any]:
         if not (uses := uses_of(self._context, limits)):
             raise TypeError('acquire takes a name and limits, as in acquire("quota", tokens)')
         # A plain function passes async calls to `first`, but cannot await their results' methods.
@@ -118,7 +119,7 @@ class Acquisitions:
             self.note_call(call)  # again, because the other calls of a `first` have followed it
             return kind(self._share(call))
 
-        return self._run.start("acquire", blocking, name, uses, wrap)
+        return self._start(AcquireCall(checked_name(name), uses, wrap), blocking)
 
     def note_call(self, call: DurableCall) -> None:
         """Tie a checkpoint to the acquisition before it. Call this in the caller's context."""

@@ -22,6 +22,7 @@ _RELAY_CHECKS = 100
 class JobWait(DurableCall):
     """`wait_for`. The cluster stores it as a call without a child."""
 
+    label = "wait_for"
     kind = "call"
 
     def __init__(self, name: str, job: object) -> None:
