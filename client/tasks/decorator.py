@@ -44,6 +44,7 @@ def task(
     name: str | None = None,
     aliases: Sequence[str] = (),
     run_in: RunIn | None = None,
+    slots: int = 1,
     check_result: bool = True,
     retry_on: RetryOn | None = None,
     soft_timeout: timedelta | None = None,
@@ -67,6 +68,7 @@ def task(
         aliases: Earlier names of the task, whose jobs its workers also run.
         run_in: "loop", "thread" or "process". Default: the event loop for an async function, else a
             thread.
+        slots: How many of a worker process's slots, its `concurrency`, each job takes.
         check_result: If false, the result is converted to the annotation in the reading process,
             even if that changes it.
         retry_on: Retry only these exception classes and their subclasses. Any other error of the
@@ -95,6 +97,7 @@ def task(
         aliases=aliases,
         run_in=run_in,
         options=cast("Options", options),
+        slots=slots,
         check_result=check_result,
         retry_on=retry_on,
         soft_timeout_ms=either("soft_timeout", soft_timeout, soft_timeout_ms),

@@ -69,6 +69,7 @@ class _OtherCreateOptions(TypedDict, total=False):
 
 
 class _OtherRunSettings(TypedDict, total=False):
+    slots: int
     check_result: bool
     soft_timeout_ms: Duration | None
     wait_for_worker: timedelta | None
@@ -133,6 +134,15 @@ DECORATOR_ONLY = ("name", "aliases", *RunSettings.__annotations__)
 def given_options(others: Mapping[str, Any], /, **common: Any) -> dict[str, Any]:
     """Join the keywords of a call, without those that were left at `KEEP`."""
     return {name: value for name, value in common.items() if value is not KEEP} | dict(others)
+
+
+def checked_slots(slots: object, task: str) -> int:
+    """Return how many slots a task's jobs take. Raises TypeError or ValueError."""
+    if not isinstance(slots, int) or isinstance(slots, bool):
+        raise TypeError(f"task {task!r}: slots takes a whole number, got {slots!r}")
+    if slots < 1:
+        raise ValueError(f"task {task!r}: slots must be at least 1, got {slots}")
+    return slots
 
 
 def with_start(options: Mapping[str, Any]) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from timeball.client.api.sync_client import SyncClient
 from timeball.client.definitions.times import Duration
 from timeball.client.handlers.context import CURRENT
 from timeball.client.runtime.running import calling_execution
-from timeball.client.testing.catalog import Tasks, listed_tasks, required_tags, tasks_for_worker
+from timeball.client.testing.catalog import Tasks, listed_tasks, tasks_for_worker, worker_for
 from timeball.client.testing.cluster import DAY, Instant, VirtualCluster, total_duration
 from timeball.client.testing.loops import SteppedLoop, responds
 from timeball.client.testing.redirect import Redirect
@@ -92,8 +92,7 @@ class SyncVirtualCluster:
             self._redirect.stage = self._cluster._stage._replace(run=self._run, arun=self._await)
             guards.enter_context(self._redirect.applied())
             if tasks := tasks_for_worker(self._tasks):
-                worker = partial(Worker, tasks=tasks, tags=required_tags(tasks))
-                stack.enter_context(self.working(worker))
+                stack.enter_context(self.working(partial(worker_for, tasks)))
             self._stack = stack.pop_all()
         return self
 

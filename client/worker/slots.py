@@ -18,6 +18,9 @@ if the cluster has refused the lease, or if the handler may have ended early bec
 One attempt is one start: a job that has only one is not released once its handler has begun.
 
 A `BatchCall` stands for the jobs of a batch, which share one call and one slot.
+
+A job's *weight* is the number of slots that it takes: its task's `slots`, as a rule 1. Leases start
+in order, so one that does not fit yet holds back those behind it, and light jobs cannot starve it.
 """
 
 # Compiled with mypyc.
@@ -83,7 +86,7 @@ class Slots:
     A handler that only waits, as an idle durable run does, may give up its slot and regain one
     later. Once the loop has caught up with the threads, these hold:
 
-    - `busy` counts the leases of `running` that are not `_slotless`.
+    - `busy` is the weight of the leases of `running` that are not `_slotless`.
     - That includes `_regaining`, so `busy` may exceed `concurrency`, and those precede the buffer.
 
     Example, with one slot: A gives it up (`busy` is 0), and B takes it (1). A wants it back (2),
@@ -100,6 +103,8 @@ class Slots:
         self.concurrency: Final = concurrency
         self.busy = 0
         """Occupied slots."""
+        self.weights: dict[str, int] | None = None
+        """The weights above 1 by task, if there are any. Threads then take no successors."""
         self.buffer: Final[deque[Lease]] = deque()
         self.running: Final[dict[Lease, None]] = {}
         """The leases that occupy slots."""
@@ -119,6 +124,7 @@ class Slots:
         """Running leases that have given up their slots."""
         self._regaining: Final[dict[Lease, asyncio.Future[None]]] = {}
         """Those that wait for a slot again, in order."""
+        self._regaining_weight = 0
 
     # --- called by the fetcher and the worker ------------------------------------------------
 
@@ -126,6 +132,19 @@ class Slots:
         """Run these leases in order, as slots become free."""
         self.buffer.extend(leases)
         self._fill()
+
+    def weight(self, lease: Lease) -> int:
+        """Return how many slots a lease takes."""
+        return 1 if self.weights is None else self.weights.get(lease.delivery.task, 1)
+
+    def next_weight(self) -> int:
+        """Return the weight of the lease that is first in line for slots; 0 if none waits."""
+        if self._regaining:
+            return self.weight(next(iter(self._regaining)))
+        try:
+            return self.weight(self.buffer[0])
+        except IndexError:  # threads take leases too, so a test beforehand would not do
+            return 0
 
     def take_buffer(self) -> list[Lease]:
         """Empty the buffer; from any thread."""
@@ -153,6 +172,7 @@ class Slots:
             except ValueError:
                 return  # a thread has just taken it, and sees the interrupt
             self.report(lease, ExecutionCancelled())
+            self._fill()  # it may have held back lighter leases
             self.on_capacity()
         # Any other handler cannot be cancelled. It keeps its slot until it notices the interrupt.
 
@@ -176,9 +196,10 @@ class Slots:
         regained = self._regaining.get(lease) or self._loop.create_future()
         if lease in self._slotless:
             self._slotless.remove(lease)
-            self.busy += 1
+            self.busy += self.weight(lease)
             if self.busy > self.concurrency:
                 self._regaining[lease] = regained
+                self._regaining_weight += self.weight(lease)
         if lease not in self._regaining:
             regained.set_result(None)
         # A repeated call gets the same place in line, so a caller's cancellation must not end it.
@@ -220,12 +241,14 @@ class Slots:
             return None  # the slot is owed to one of those
         if self._slotless and ended in self._slotless:
             return None  # it has no slot to pass on
-        lease = self._pop()
+        if self.weights is not None and ended is not None:
+            return None  # only the event loop knows what fits
+        lease = self._pop_fitting()
         while lease is not None and 0.0 < lease.start_by_s < now_s:
             # A limit has counted this job for an earlier time, so a start now could exceed a rate.
-            # The fetcher's timer should have released it, but is late.
+            # It has waited until its weight fitted, or the fetcher's timer to release it is late.
             self._loop.call_soon_threadsafe(self._release, lease)
-            lease = self._pop()
+            lease = self._pop_fitting()
         if lease is not None:
             lease.slot_taken_s = now_s
             self.running[lease] = None
@@ -280,12 +303,22 @@ class Slots:
         except IndexError:
             return None
 
+    def _pop_fitting(self) -> Lease | None:
+        lease = self._pop()
+        if lease is None or self.weights is None:
+            return lease
+        if self.busy + self.weight(lease) > self.concurrency:
+            self.buffer.appendleft(lease)
+            return None
+        return lease
+
     def _fill(self) -> None:
         while self.busy < self.concurrency and self.buffer:
             lease = self.take_successor(self._clock())
-            if lease is not None:
-                self.busy += 1
-                self.dispatch(lease)
+            if lease is None:
+                return
+            self.busy += self.weight(lease)
+            self.dispatch(lease)
 
     def _free(self, lease: Lease) -> None:
         self.running.pop(lease, None)
@@ -296,13 +329,19 @@ class Slots:
             self._pass_slot_on(lease)
 
     def _pass_slot_on(self, lease: Lease) -> None:
-        self.busy -= 1
-        if self._regaining:
-            # The first in line gets the slot. If this lease is in line, it has none to pass on.
-            first = lease if lease in self._regaining else next(iter(self._regaining))
-            self._regaining.pop(first).set_result(None)
+        self.busy -= self.weight(lease)
+        if self._regaining and lease in self._regaining:
+            self._end_regaining(lease)  # it had no slot to pass on
+        while self._regaining:
+            if self.busy - self._regaining_weight + self.next_weight() > self.concurrency:
+                break
+            self._end_regaining(next(iter(self._regaining)))
         self._fill()
         self.on_capacity()
+
+    def _end_regaining(self, lease: Lease) -> None:
+        self._regaining_weight -= self.weight(lease)
+        self._regaining.pop(lease).set_result(None)
 
     def report(self, lease: Lease, outcome: Outcome) -> None:
         """Report the outcome of a lease, or of each one that a call still stands for."""

@@ -187,7 +187,12 @@ class TaskWaits:
         if result.idle:
             waiter.has_limits = False
         slots = self._slots
-        if not result.needs_slot or slots.busy < slots.concurrency:
+        waiting = sum(slots.weight(x.occupant) for x in self._waiters.values() if x.has_slot)
+        is_deadlocked = waiting + max(slots.next_weight(), 1) > slots.concurrency
+        # A job that waits here for enough slots is leased, so the leader does not see that it lacks
+        # them. It may be the job that a task of this or another worker waits for.
+        blocks_line = is_deadlocked and slots.weights is not None and slots.next_weight() > 0
+        if not (blocks_line or (result.needs_slot and slots.busy >= slots.concurrency)):
             return
         handler = waiter.lease.handler
         has_process = handler is not None and handler.run_in == "process"
@@ -196,7 +201,7 @@ class TaskWaits:
         if not waiter.has_slot or without_slot < bound:
             waiter.has_slot = False
             slots.give_up_slot(waiter.occupant)
-        elif len(self._waiters) - without_slot >= slots.concurrency:  # else a slot will be free
+        elif is_deadlocked:  # else a slot will be free
             _refuse(wait, _TOO_MANY)
 
     async def _take_back(self, waiter: _Waiter, over: list[_Wait]) -> None:

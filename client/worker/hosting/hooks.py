@@ -1,14 +1,16 @@
 """Start-up and shutdown hooks: functions that open and close what a process's tasks share."""
 
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import AsyncContextDecorator, AsyncExitStack, ContextDecorator, asynccontextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, overload
 
 from timeball.client.hooks.around import as_context_manager
 from timeball.client.hooks.registry import is_generator
+from timeball.client.messages import NAME_RULE, QUEUE_NAME
 from timeball.client.runtime.django_project import allowing_queries
 from timeball.client.runtime.signatures import signature_of
 from timeball.client.transport.scopes import ContextValue
@@ -21,31 +23,55 @@ SETTING_UP: ContextVar[bool] = ContextVar("timeball_setting_up", default=False)
 """Whether the caller is a module or a hook that is run for a worker or a deploy check."""
 
 _MARK = "_timeball_hook"
+"""A hook's attribute: its kinds, each with its queues or None."""
 
 
-def on_startup[H: Hook](function: H) -> H:
+@overload
+def on_startup[H: Hook](function: H, *, queues: Sequence[str] | None = None) -> H: ...
+@overload
+def on_startup[H: Hook](*, queues: Sequence[str] | None = None) -> Callable[[H], H]: ...
+def on_startup(function: Hook | None = None, *, queues: Sequence[str] | None = None) -> Any:
     """Mark a function of a tasks module to run in each worker process before it claims jobs.
 
     If it raises, the worker does not start. Hooks run in the order of their definition.
 
     A generator, such as an application's lifespan, runs up to its `yield`. It continues after the
     last job and the `on_shutdown` hooks.
+
+    With ``@on_startup(queues=["gpu"])``, it runs only in a worker that serves one of these queues.
     """
-    return _mark(function, "startup")
+    mark = partial(_mark, "startup", _checked_queues(queues))
+    return mark if function is None else mark(function)
 
 
-def on_shutdown[H: Hook](function: H) -> H:
+@overload
+def on_shutdown[H: Hook](function: H, *, queues: Sequence[str] | None = None) -> H: ...
+@overload
+def on_shutdown[H: Hook](*, queues: Sequence[str] | None = None) -> Callable[[H], H]: ...
+def on_shutdown(function: Hook | None = None, *, queues: Sequence[str] | None = None) -> Any:
     """Mark a function of a tasks module to run in each worker process after its last job.
 
     Hooks run in the reverse order of their definition, also if a start-up hook has failed.
+    `queues` is as for `on_startup`.
     """
-    return _mark(function, "shutdown")
+    mark = partial(_mark, "shutdown", _checked_queues(queues))
+    return mark if function is None else mark(function)
 
 
-def kinds_of(value: Any) -> tuple[HookKind, ...]:
+def kinds_of(value: Any) -> dict[HookKind, frozenset[str] | None]:
     """Return what a module's attribute is marked as, without evaluating a lazy object."""
-    kinds: tuple[HookKind, ...] = inspect.getattr_static(value, _MARK, ())
+    kinds: dict[HookKind, frozenset[str] | None] = inspect.getattr_static(value, _MARK, {})
     return kinds
+
+
+def hooks_for(served: Collection[str], hooks: Sequence[Hook], kind: HookKind) -> list[Hook]:
+    """Return those hooks that a worker of these queues runs."""
+    chosen = []
+    for hook in hooks:
+        queues = kinds_of(hook).get(kind)
+        if queues is None or not queues.isdisjoint(served):
+            chosen.append(hook)
+    return chosen
 
 
 async def call_hook(hook: Hook) -> Hook | None:
@@ -85,7 +111,22 @@ async def between_hooks(
         yield
 
 
-def _mark[H: Hook](function: H, kind: HookKind) -> H:
+def _checked_queues(queues: Sequence[str] | None) -> frozenset[str] | None:
+    if queues is None:
+        return None
+    if isinstance(queues, str):
+        raise TypeError(f"queues takes a list, such as [{queues!r}]")
+    if not queues:
+        raise ValueError("queues is empty, so the hook would never run; omit it for all workers")
+    for queue in queues:
+        if not (isinstance(queue, str) and re.fullmatch(QUEUE_NAME, queue)):
+            raise ValueError(f"the name of a queue must be {NAME_RULE}, got {queue!r}")
+    return frozenset(queues)
+
+
+def _mark(kind: HookKind, queues: frozenset[str] | None, function: Hook) -> Hook:
+    if not callable(function):
+        raise TypeError(f"expected a function, got {function!r}; write @on_{kind}(queues=[...])")
     name = getattr(function, "__name__", repr(function))
     if kind == "shutdown" and is_generator(function):
         raise TypeError(
@@ -97,5 +138,5 @@ def _mark[H: Hook](function: H, kind: HookKind) -> H:
     except TypeError:
         raise TypeError(f"the hook {name!r} must take no arguments") from None
     # `discovery` finds hooks by this mark, so only the modules that a worker serves contribute any.
-    setattr(function, _MARK, (*kinds_of(function), kind))
+    setattr(function, _MARK, {**kinds_of(function), kind: queues})
     return function

@@ -32,7 +32,7 @@ from timeball.client.worker.hosting.discovery import (
     import_object,
     periodic_tasks,
 )
-from timeball.client.worker.hosting.hooks import Hook
+from timeball.client.worker.hosting.hooks import Hook, hooks_for
 from timeball.client.worker.hosting.hosted_worker import HostedWorker
 from timeball.client.worker.hosting.newer_workers import WorkerKey, announcing
 from timeball.client.worker.worker import CONCURRENCY
@@ -103,12 +103,13 @@ class WorkerPlan:
         # This checks the argument only. If the variable turns schedules off, pruning is skipped.
         if settings.prune and settings.schedules is False:
             raise WorkerStartError("a worker that declares no schedules cannot prune them")
-        self.slots = _slots_by_queue(settings.concurrency, {task.queue for task in self.tasks})
+        served = {task.queue for task in self.tasks}
+        self.slots = _slots_by_queue(settings.concurrency, served)
         self.middleware = program.with_django(
             [import_object(x) if isinstance(x, str) else x for x in settings.middleware]
         )
-        self.startup = [*settings.on_startup, *program.startup]
-        self.shutdown = [*settings.on_shutdown, *program.shutdown]
+        self.startup = hooks_for(served, [*settings.on_startup, *program.startup], "startup")
+        self.shutdown = hooks_for(served, [*settings.on_shutdown, *program.shutdown], "shutdown")
         # The rest of a generator, after its `yield`, is a shutdown hook too.
         self.has_shutdown = bool(self.shutdown) or any(map(is_generator, self.startup))
 

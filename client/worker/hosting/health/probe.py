@@ -126,9 +126,10 @@ class Probe:
         if blocked_s >= BLOCKED_NOT_READY_S:
             problem = f"the event loop has been blocked for {blocked_s:.0f} s"
             return ProcessCondition(problem, live=blocked_s < BLOCKED_NOT_LIVE_S)
-        stuck = [lease.queue for lease in session.stopping_handlers.stuck()]
+        stuck = session.stopping_handlers.stuck()
         for queue, fetcher in session.fetchers.items():
-            if stuck.count(queue) >= fetcher.slots.concurrency:
+            slots = fetcher.slots
+            if sum(slots.weight(x) for x in stuck if x.queue == queue) >= slots.concurrency:
                 return ProcessCondition(f"all slots of queue {queue!r} are stuck", live=False)
         # No restart helps with the remaining problems, such as an outage, so the process stays
         # live.

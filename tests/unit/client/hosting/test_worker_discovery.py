@@ -48,6 +48,10 @@ def worker(*arguments):
         (SEND + SEND, "are named 'send': shop/tasks.py:2 and shop/tasks.py:4"),
         ("x = 1\n", "tasks.py) has no tasks"),
         ("@on_startup\ndef up(app): ...\n", "shop/tasks.py:2: TypeError: the hook 'up' must take"),
+        ("@on_startup(queues='gpu')\ndef up(): ...\n", "queues takes a list, such as ['gpu']"),
+        ("@on_startup(queues=[])\ndef up(): ...\n", "the hook would never run"),
+        ("@on_shutdown(['gpu'])\ndef down(): ...\n", "write @on_shutdown(queues=[...])"),
+        ("@task(slots=11)\ndef f(): ...\n", "task 'f' takes 11 slots, but this worker has 10"),
         ("import timeball\n@timeball.on_shutdown\ndef down(): yield\n", "'down' is a generator"),
         (SEND + "@on_startup\ndef up(): 1 / 0\n", "hook 'up' failed: shop/tasks.py:5: ZeroDiv"),
         (
@@ -104,6 +108,33 @@ def test_shutdown_hooks_run_in_reverse_after_a_failed_start_up(write, caplog):
     with caplog.at_level(logging.ERROR):
         assert worker("shop.tasks").stdout == "b\na\n"
     assert "the shutdown hook 'b' failed: ZeroDivisionError" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("arguments", "printed"),
+    [
+        ("", "load unload"),
+        ("--queue gpu", "load unload"),
+        ("--queue default", ""),
+        ("--queue default --queue host-7", "load"),
+    ],
+)
+def test_hooks_with_queues_run_only_in_a_worker_of_one_of_them(write, arguments, printed):
+    hooks = """@task(queue="gpu")
+def embed(): ...
+@on_startup(queues=["gpu", "host-7"])
+def load(): print("load")
+@on_shutdown(queues=["gpu"])
+def unload(): print("unload")
+@on_startup(queues=["absent"])
+def never(): print("never")
+@on_startup
+def stop(): raise OSError
+"""
+    write("tasks", SEND + hooks)
+    result = worker("shop.tasks", *arguments.split())
+    assert "hook 'stop' failed" in result.stderr
+    assert result.stdout.split() == printed.split()
 
 
 def test_a_file_that_was_saved_while_the_worker_started_counts_as_changed(write, tmp_path):

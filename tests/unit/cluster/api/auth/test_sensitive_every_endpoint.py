@@ -92,7 +92,7 @@ NAMES_OF_CODE = "name|aliases|task|queue|requires|pin|on_end|revision"
 WITHOUT_TEXT = (
     "((soft_|cleanup_)?timeout|expires_after|deadline)(_ms)?|expires_at|delay|run_at|schedule|wait"
     "|wait_for_worker|size|priority|retry|retry_on|idempotency|hold_key|pinned|run_in|check_result"
-    "|strict_retry|check_arguments"
+    "|strict_retry|check_arguments|slots"
 )
 
 
