@@ -279,13 +279,15 @@ class Simulation:
             self._submitters.append(LimitsOperator(*self._parts("limits")))
         if plan.administrator:
             self._submitters.append(Administrator(*self._parts("administrator")))
-        if plan.bulk:
-            self._submitters.append(BulkAdministrator(*self._parts("bulk")))
         if plan.debouncer:
             self._submitters.append(Debouncer(*self._parts("debouncer")))
         urls = urls_of(self.places.values())
+        relays = None
         if plan.outbox:
-            self._submitters.append(Relays(*self._parts("relays"), urls))
+            relays = Relays(*self._parts("relays"), urls)
+            self._submitters.append(relays)
+        if plan.bulk:
+            self._submitters.append(BulkAdministrator(*self._parts("bulk"), relays))
         if plan.shared_enqueues:
             self._submitters.append(Enqueuers(*self._parts("enqueuers"), urls))
         if plan.composers or plan.scheduled_workflow:

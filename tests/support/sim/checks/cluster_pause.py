@@ -76,6 +76,7 @@ class PauseChecker:
         before = self._before if applied.previous == self._index else None  # or it was installed
         self._index, self._before = index, None
         if state.cluster_paused_ms:
+            # Only the steps of a scheduled workflow wait (reference/protocol/workflows.md).
             leased = state.leased.items()
             self._before = {token: x.is_idle for token, x in leased if not x.job.options.workflow}
         if before is None and self._before is None:

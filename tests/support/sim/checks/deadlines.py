@@ -20,7 +20,7 @@ from timeball.client.messages import WATCH_HOLD_MS
 SLACK_MS = 10
 """A client rounds to milliseconds, and gives each of its last attempts at least one."""
 _UNLIMITED = {"backup", "clean_store", "close", "erase_jobs", "wait_for_bulk"}
-"""These take as long as their work does. Each of their requests has a deadline all the same."""
+"""These take as long as their work does (reference/python.md). Each request has a deadline."""
 _OF_THE_JOB = {"create", "put_job", "update_job"}
 """Their `timeout_ms` is an option of the job."""
 _METHODS = {

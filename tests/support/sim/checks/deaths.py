@@ -2,7 +2,8 @@
 
 The death of a child waits for its parent. It is handled if the parent got the failure and then
 stored a checkpoint or succeeded, or if an operator has replayed or purged the child. If the parent
-dies, the same question goes to the next ancestor. Every other death counts, once.
+dies, the same question goes to the next ancestor. Every other death counts, once
+(reference/protocol/notifications.md).
 """
 
 import enum

@@ -69,7 +69,7 @@ class Run:
     ended_sleeps: dict[str | None, int] = field(default_factory=dict)
     """When the client first tried to end each sleep. None stands for all of them."""
     lost_children: set[str] = field(default_factory=set)
-    """Those that a replay may create again: they were cancelled, or are no longer stored."""
+    """Those that were cancelled, or are no longer stored. A replay may create them again."""
 
 
 @dataclass
@@ -89,7 +89,7 @@ class DurableChecker:
         self.counts: Counter[str] = Counter()
         self.runs: dict[str, Run] = {}
         self.leaps_ms: list[int] = []
-        """When the clocks of all nodes moved log time far ahead, which ends waits early."""
+        """When all clocks moved log time far ahead, which ends waits (reference/recovery.md)."""
         self.parents: dict[str, str] = {}
         """The parent of each child that a checkpoint has named."""
         self.purged: set[str] = set()
@@ -178,7 +178,7 @@ class DurableChecker:
             self.around.violated(f"renewal: {item} has not renewed the attempts")
 
     def check_annotations(self, view: messages.ExecutionView) -> None:
-        """Check what a success has carried, unless there may have been no room for it."""
+        """Check what a success has carried. A full queue drops that (reference/memory.md)."""
         if view.state == "succeeded" and not self.around.limits.refuses:
             self.counts["annotations"] += 1
             if view.progress != view.attempts[-1].token or DONE not in view.warnings:
@@ -285,7 +285,7 @@ class _History:
         self.read(table, when)
 
     def _was_retried(self, suspension: Suspending, when: Interval) -> bool:
-        """A replay delivers a cancelled child at once, like a dead letter. Its waits go on."""
+        """A replay delivers a cancelled child at once (guides/child-jobs.md). Its waits go on."""
         is_cancelled = self._run.lost_children & {self._id, self._checker.parents.get(self._id)}
         return bool(is_cancelled) and any(
             suspension.deadline.sent_ms <= replay.seen_ms and replay.sent_ms <= when.seen_ms
@@ -345,7 +345,7 @@ class _History:
         self._values[messages.RESTART_CHECKPOINT].append(value)
 
     def _forget_possible_failures(self) -> None:
-        """A replay tries failed calls and timed-out receives again."""
+        """A replay tries failed calls and timed-out receives again (guides/clean-up.md)."""
         for name, one in list(self._known.items()):
             if one.kind in ("receive", "call") and one.status != "done":
                 del self._known[name]
@@ -377,7 +377,10 @@ class _History:
             self._check_not_early(new.name, self._deadlines[new.name], when)
 
     def _may_be_replaced(self, child: str) -> bool:
-        """A lost child's children were cancelled with it. Those with work to keep must resume."""
+        """A lost child's children were cancelled with it.
+
+        Those that have begun and not cleaned up must resume (guides/child-jobs.md).
+        """
         lost = self._run.lost_children
         must_resume = child in self._checker.begun and child not in self._checker.cleaned_up
         return child in lost or (self._id in lost and not must_resume)
@@ -438,6 +441,7 @@ class _History:
             self._check_not_early("a snooze", sent.deadline, when)
 
     def _check_not_early(self, name: str, deadline: Deadline, when: Interval) -> None:
+        # An operator may end a sleep (reference/actions.md).
         ended = self._run.ended_sleeps if self._id == self._run.execution_id else {}
         if any(key in ended and ended[key] <= when.seen_ms for key in (name, None)):
             return

@@ -1,7 +1,7 @@
 """Remembers every execution of a run, and decides which of them a node may have forgotten.
 
 The evidence is each entry's records, as the first node applies it. The rules of retention are those
-of docs/reference/archive.md and memory.md. A search is compared with a scan of these records.
+of reference/archive.md and reference/memory.md. A search is compared with a scan of these records.
 
 Every finished execution must be readable on every node, unless retention has removed it, or unless
 outages and lost disks have left it in no archive and the node says so. A record that only a new or
@@ -107,7 +107,8 @@ class History:
     ) -> None:
         """`is_owed` says whether an archive must have an entry, despite the faults so far.
 
-        `latest_ms` returns the highest time by which any node may have expired a record.
+        Without `archives`, the nodes only believe that they have one, so whatever leaves their
+        memory is gone. `latest_ms` returns the highest time by which any may have expired a record.
         """
         self.records: dict[str, Record] = {}
         self.index = 0
@@ -117,13 +118,13 @@ class History:
         self.counts: Counter[str] = Counter()
         self.archives = archives
         self.repeats_a_forgotten_id = False
-        """Whether a request was applied again because the budget had pushed its id out."""
+        """Whether a full budget has pushed out the id of a repeat (reference/memory.md)."""
         self._limits = limits
         self._is_owed = is_owed
         self._latest_ms = latest_ms
         self._jobs: dict[int, Job] = {}
         self._earlier: dict[str, messages.ExecutionView] = {}
-        """Triggered or skipped runs whose id a later run has taken."""
+        """Triggered or skipped runs whose id a later run has taken (reference/http.md)."""
         self._ends: list[int] = []
         """The entry of everything that counts toward `keep_finished`."""
         self._largest = 0
@@ -302,6 +303,7 @@ class History:
         for name in sorted(found.keys() - self.records.keys()):
             yield f"search: {search} finds {name}, which never existed"
         for name, record in self.records.items():
+            # A response that admits a gap may lack finished jobs, or still have purged ones.
             if record.index > since or (states - {"off"} and not _is_unfinished(record)):
                 continue
             expected = int(record.facts is not None and search.matches(record.facts))

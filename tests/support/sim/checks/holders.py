@@ -72,7 +72,7 @@ class Holders:
     def found_no_room(self, token: int) -> None:
         """A holder's checkpoint was refused, so it must suspend.
 
-        The leader does that for a holder that sends the write again (decision 0043), even if the
+        A repeat of the write ends the lease (reference/protocol/durable-tasks.md), even if the
         refusal was lost. So this one cause is taken from the cluster.
         """
         self._give_up("suspend", [{"execution_id": "", "token": token}], self._true_us())
@@ -129,7 +129,7 @@ class Holders:
                 self._promise(beat["token"], sent_us, remaining_ms)
 
     def _after_complete(self, holder: str, successes: Any, sent_us: int, response: Any) -> None:
-        """A completion whose result or follow-ups are refused ends its attempt without success."""
+        """A job runs again if its result or its follow-ups are refused (reference/memory.md)."""
         items = successes["items"]
         for one, result in zip(items, response.get("results", ()), strict=False):
             fields = _completion(holder, one, self._true_us())

@@ -99,11 +99,8 @@ class MembersChecker:
             self._violated(f"removed: {node} stops, but the members are {_show(self.current)}")
 
     def acknowledged(self, what: str, since: int, is_made: Callable[[Members], bool]) -> None:
-        """Check a successful request that was sent when `sequence` had the length `since`.
-
-        A request with nothing to do is no linearizable read, so it may be one change behind.
-        """
-        if not any(map(is_made, self.sequence[max(0, since - 2) :])):
+        """Check a successful request that was sent when `sequence` had the length `since`."""
+        if not any(map(is_made, self.sequence[since - 1 :])):
             self._violated(f"members: {what} succeeded, but was not committed")
 
 

@@ -1,7 +1,7 @@
 """Checks the promises of the manual that hold for any job, whatever its options and its fate.
 
 The evidence is what the tasks report, and each execution's record as the first node applies an
-entry. No check calls a rule of the server.
+entry.
 
 What must hold:
 
@@ -34,13 +34,14 @@ from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.run_facts import limits_of, payload_of, retry_of
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus
-from timeball.cluster.state.schema.feature_levels import DEAD_HOLDS
+from timeball.cluster.state.schema.feature_levels import DEAD_HOLDS, WAITING_STREAMS
 from timeball.cluster.state.schema.workflows import ON_SUCCESS
 
 _LOST = (Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)
 _EXPECTED_ERRORS = {
     *("PlannedFailure", "NonRetryable", "ChildFailed"),  # of the program
     *("NotCaughtUp", "OutcomeUnknown", "StorageFull", "Unavailable"),  # of an outage
+    # reference/protocol/workflows.md
     *("FollowUpsRefused", "WorkflowRefused", "WorkflowCancelled", "WorkflowFailed"),
 }
 
@@ -64,7 +65,12 @@ class Tracked:
     is_rewound: bool = False
     """An operator has asked for its steps to run again."""
     holds_key: bool = False
-    is_step: bool = False
+    step: tuple[int, str] | None = None
+    """Its workflow and its name there. The new job of a retried step has the same."""
+    continues: str = ""
+    """The execution whose continuation it is."""
+    streams_wait: bool = False
+    """Whether its latest lease began at a feature level at which items wait for memory."""
 
     @property
     def job_id(self) -> str:
@@ -117,9 +123,6 @@ class MixedChecker:
 
     def __init__(self, around: Environment) -> None:
         self.around, self._violated = around, around.violated
-        self._expected_errors = set(_EXPECTED_ERRORS)
-        if around.limits.max_state_bytes:
-            self._expected_errors.add("StreamOutOfMemory")
         self.counts: Counter[str] = Counter()
         self.state = StateMachine()
         self.runs: dict[str, Tracked] = {}
@@ -131,6 +134,7 @@ class MixedChecker:
         self._unfinished: dict[str, Tracked] = {}
         self._dead_holders: dict[str, Tracked] = {}
         """The dead letters that must keep new work of their keys from beginning."""
+        self._retried_workflows: set[int] = set()
         self._done_once: set[tuple[str, str]] = set()
         self._charges: dict[tuple[str, str], tuple[Tracked, str]] = {}
 
@@ -184,7 +188,10 @@ class MixedChecker:
             self._violated(f"repeated_charge: {run} has another key for {name!r} than {earlier}")
 
     def _may_start_over(self, earlier: Tracked, later: Tracked) -> bool:
-        """Work that has failed resumes, unless it was undone or memory no longer has it."""
+        """Work that has failed resumes, unless it was undone (reference/edge-cases/time-limits.md)
+        or has left memory (reference/protocol/workflows.md). Steps that an operator runs again get
+        new keys (guides/clean-up.md).
+        """
         if earlier is later or earlier.is_rewound:
             return earlier.is_rewound
         one, record = earlier.execution, self.around.history.records[earlier.id]
@@ -221,10 +228,7 @@ class MixedChecker:
         }
         # One entry may cancel a child and resume it with its parent. It gives up its key then.
         cancelled = {f"{x[3]}-{x[4]}" for x in applied.events if x[0] == EventKind.CANCELLED}
-        for event in applied.events:
-            is_purged = event[0] == EventKind.PURGED and event[-1] != RETENTION
-            if is_purged or event[0] == EventKind.REPLAYED:
-                self._dead_holders.pop(f"{event[3]}-{event[4]}", None)
+        self._follow_dead_holders(applied)
         for run in runs:
             run.holds_key &= run.id not in cancelled
             self.requests.follow(run)
@@ -241,22 +245,54 @@ class MixedChecker:
             elif (step := self.state.workflows.steps_by_job.get(one.job.id)) and _is_root(*step):
                 work = f"workflow {step[0].workflow.id}"
             self.runs[name] = Tracked(name, one, work, parent)
-            self.runs[name].is_step = one.job.id in self.state.workflows.steps_by_job
+            self._note_origin(self.runs[name])
             options = {k: v for k, v in msgspec.structs.asdict(one.job.options).items() if v}
             self.around.log("job", self.runs[name], work, options, self.runs[name].payload)
         self.runs[name].execution = one
         return self.runs[name]
+
+    def _note_origin(self, run: Tracked) -> None:
+        one = run.execution
+        if step := self.state.workflows.steps_by_job.get(one.job.id):
+            run.step = step[0].workflow.id, step[0].name_of(step[1])
+        if origin := one.table and one.table.checkpoints.get("$continued"):
+            run.continues = msgspec.msgpack.decode(origin.value)["from"]
+        for dead in list(self._dead_holders.values()):
+            is_retry = run.step is not None and run.step == dead.step
+            if (is_retry or run.continues == dead.id) and _share_key(run, dead):
+                self._pass_key(dead, run)
+
+    def _follow_dead_holders(self, applied: ApplyResult) -> None:
+        for kind, _, _, job, nominal_ms, workflow, *_, why in applied.events:
+            name = f"{job}-{nominal_ms}"
+            if kind == EventKind.REPLAYED and name in self._dead_holders:
+                self._pass_key(self.runs[name], self.runs[name])
+            elif kind == EventKind.WORKFLOW_RETRIED:
+                self._retried_workflows.add(workflow)
+            elif kind == EventKind.PURGED and why != RETENTION:
+                self._dead_holders.pop(name, None)
+        for dead in list(self._dead_holders.values()):
+            if self._is_dropped_by_retry(dead) or _is_handled(dead):
+                del self._dead_holders[dead.id]
+
+    def _pass_key(self, dead: Tracked, heir: Tracked) -> None:
+        """A dead letter's replay, continuation or retried step is first (guides/unique-jobs.md)."""
+        del self._dead_holders[dead.id]
+        heir.holds_key = bool(heir.execution.job.options.hold_key)
+        self.counts["keys kept by a replay" if heir is dead else "keys passed on"] += 1
 
     def _follow(self, run: Tracked) -> None:
         one = run.execution
         run.was_replayed |= run.ended_ms not in (0, one.finished_ms)
         if one.token != run.token and one.token in self.state.leased:
             self._check_lease(run)
+            run.streams_wait = self.state.level >= WAITING_STREAMS
         run.token = one.token
         if one.table is not None and UNDO in one.table.checkpoints:
             self._forget_charges(run)
         if one.state is not ExecutionState.DEAD:
-            self._dead_holders.pop(run.id, None)  # its worker's success may come late
+            # A success counts even after its lease has expired (reference/protocol/workers.md).
+            self._dead_holders.pop(run.id, None)
         elif run.holds_key and one.job.options.hold_key is True and self.state.level >= DEAD_HOLDS:
             self._dead_holders[run.id] = run
         if one.finished_ms or one.job.queue != MIXED_QUEUES[0]:
@@ -265,17 +301,25 @@ class MixedChecker:
             run.holds_key = bool(one.job.options.hold_key and one.job.options.concurrency_key)
         if one.token > run.failed_token and one.latest.outcome is Outcome.FAILED:
             run.failed_token = one.token
-            error = one.latest.error
-            # A worker that stops cannot give back a job whose only attempt has started.
-            is_stopped = error and error.message == ONLY_START and retry_of(one).max_attempts == 1
-            if error and error.error_type not in self._expected_errors and not is_stopped:
-                self._violated(f"job_error: {run} has failed with {error}")
+            if one.latest.error and not self._may_fail(run):
+                self._violated(f"job_error: {run} has failed with {one.latest.error}")
         if one.finished_ms not in (0, run.ended_ms):
             self.progress += 1
             self.counts[f"jobs {one.state.name.lower()}"] += 1
             self.around.log("ended", run)
             self._check_end(run)
         run.ended_ms = one.finished_ms
+
+    def _may_fail(self, run: Tracked) -> bool:
+        one = run.execution
+        error = one.latest.error
+        if error.error_type == "StreamOutOfMemory":
+            # Otherwise its items wait for memory (reference/protocol/durable-tasks.md).
+            cannot_wait = one.cancel_requested or not run.streams_wait
+            return cannot_wait and self.around.limits.max_state_bytes > 0
+        if error.message == ONLY_START:  # a worker's stop has cut it off (guides/retries.md)
+            return retry_of(one).max_attempts == 1
+        return error.error_type in _EXPECTED_ERRORS
 
     def _forget_charges(self, undone: Tracked) -> None:
         """A child whose parent is replayed during its clean-up starts over under its own id."""
@@ -284,28 +328,30 @@ class MixedChecker:
                 del self._charges[step]
 
     def _check_lease(self, run: Tracked) -> None:
-        """The jobs of a key do not overlap, and none begins while another holds its key."""
+        """The jobs of a key do not overlap, and none begins while another holds its key.
+
+        A child may borrow the key, and a job that has begun may pass a holder in a full queue
+        (reference/protocol/durable-tasks.md). A replay waits behind the unfinished jobs of its line
+        (reference/protocol/jobs.md).
+        """
         job = run.execution.job
-        is_new_work = not (run.token or run.parent) and job.queue == MIXED_QUEUES[0]
+        is_new_work = not (run.token or run.parent or run.holds_key)
+        is_new_work = is_new_work and job.queue == MIXED_QUEUES[0]
         for other in self._unfinished.values():
-            if other is run or not (its := other.execution).token:
+            if other is run:
                 continue
+            its = other.execution
             is_active = its.token in self.state.leased or not (other.was_replayed or other.ended_ms)
-            if run.line and run.line == other.line and is_active:
+            if run.line and run.line == other.line and its.token and is_active:
                 self._violated(f"key_overlap: {run} is leased before {other} has ended")
-            has_key = its.job.options.concurrency_key == job.options.concurrency_key
-            if is_new_work and other.holds_key and has_key and its.job.queue == job.queue:
+        holders = [one for one in self._unfinished.values() if one.holds_key]
+        for other in [*holders, *self._dead_holders.values()] if is_new_work else ():
+            has_died = other.was_replayed or other.ended_ms
+            if _share_key(run, other) and not (has_died and self._follows_death(run, other)):
                 self._violated(f"key_held: {run} begins while {other} holds its key")
-        for dead in list(self._dead_holders.values()) if is_new_work else ():
-            if dead.execution.job.options.concurrency_key != job.options.concurrency_key:
-                continue
-            if self._may_be_replaced(dead) or _is_handled(dead):
-                del self._dead_holders[dead.id]
-            elif not self._follows_death(run, dead):
-                self._violated(f"key_held: {run} begins while the dead {dead} holds its key")
 
     def _follows_death(self, run: Tracked, dead: Tracked) -> bool:
-        """A dead letter's reaction, and its workflow's clean-up steps, may pass it."""
+        """A dead letter's reaction and clean-up steps may pass it (guides/unique-jobs.md)."""
         if run.payload.get("ending", {}).get("execution_id") == dead.id:
             return True
         steps = self.state.workflows.steps_by_job
@@ -314,10 +360,12 @@ class MixedChecker:
             return False
         return step[0].graph.steps[step[1]].when != ON_SUCCESS
 
-    def _may_be_replaced(self, dead: Tracked) -> bool:
-        """A continuation, and the new job of a retried step, take over a dead letter's key."""
-        is_retried = dead.is_step and dead.execution.job.id not in self.state.workflows.steps_by_job
-        return is_retried or bool(self.state.continuation_of(dead.execution))
+    def _is_dropped_by_retry(self, dead: Tracked) -> bool:
+        """A retry starts the steps after a failed one from the top (guides/workflows.md)."""
+        workflows = self.state.workflows
+        if dead.step is None or dead.execution.job.id in workflows.steps_by_job:
+            return False
+        return dead.step[0] in self._retried_workflows
 
     def _check_end(self, run: Tracked) -> None:
         one, options = run.execution, run.execution.job.options
@@ -329,12 +377,16 @@ class MixedChecker:
         if one.missed_deadline:
             self._check_time_allowed(run, options.deadline_ms)
         elif one.state is ExecutionState.SKIPPED and not options.expires_ms:
+            # A job also expires if its next attempt would be too late (reference/protocol/jobs.md).
             is_retry_too_late = one.token and one.latest.finished_ms == one.finished_ms
             if not is_retry_too_late:
                 self._check_time_allowed(run, options.expires_after_ms)
 
     def _check_time_allowed(self, run: Tracked, allowed_ms: int) -> None:
-        """A deadline and an expiry count from when the earlier jobs of the key have ended."""
+        """A deadline and an expiry count from when the earlier jobs of the key have ended.
+
+        An edit or a replay may start them at another time (reference/protocol/jobs.md).
+        """
         one = run.execution
         for other in self.runs.values() if run.line and one.job.version == 1 else ():
             its = other.execution
@@ -347,7 +399,9 @@ class MixedChecker:
                     self._violated(f"job_time: {run} had {had_ms} of {allowed_ms} ms after {other}")
 
     def _check_blame(self, run: Tracked) -> None:
-        """A good item of a batch dies only of an attempt that it lost alone, or its only one."""
+        """A good item of a batch dies only of an attempt that it lost alone, or of its only one
+        (reference/edge-cases/batches.md, guides/retries.md).
+        """
         one, kind = run.execution, run.payload["args"]["program"]["steps"][-1][0]
         outcomes = [attempt.outcome for attempt in one.attempts]
         if one.state is ExecutionState.SUCCEEDED and kind in ("die", "fail"):
@@ -372,7 +426,7 @@ class MixedChecker:
                 yield self.state.queues[queue].size, self.state.configured[queue].settings.max_bytes
 
     def cluster_is_full(self) -> bool:
-        """A stalled queue is sure to advance only while half of the cluster's room is free."""
+        """Without half of the cluster's room, a queue may stay stalled (reference/memory.md)."""
         limits, memory = self.around.limits, self.state.memory
         if len(self._unfinished) >= limits.max_pending * limits.queue_share_pct // 200:
             return True
@@ -419,8 +473,16 @@ class MixedChecker:
                 self._violated(f"still_held: all jobs have ended, but there are {kind}: {found}")
 
 
+def _share_key(run: Tracked, other: Tracked) -> bool:
+    job, its = run.execution.job, other.execution.job
+    return (job.queue, job.options.concurrency_key) == (its.queue, its.options.concurrency_key)
+
+
 def _is_handled(dead: Tracked) -> bool:
-    """Whether the parent of a dead letter, or of its dead parent, has gone on without it."""
+    """Whether the parent of a dead letter, or of its dead parent, has gone on without it.
+
+    That frees its key (reference/edge-cases/durable-tasks.md).
+    """
     if dead.parent is None:
         return False
     parent = dead.parent.execution

@@ -54,7 +54,7 @@ class _Charge:
     at_ms: int
     cost: int
     is_certain: bool = True
-    """False for a lease that may be a resumption, which pays nothing."""
+    """False for what may be a resumption, which pays nothing (reference/edge-cases/queues.md)."""
     started_ms: int = 0
     """The start that its worker has reported, from which the cluster counts it instead."""
 
@@ -98,7 +98,10 @@ class NamedLimitsChecker:
         """By key and priority, the latest grant to a run of a schedule."""
 
     def is_behind_a_schedule(self, execution: Execution) -> bool:
-        """Return whether a schedule of a higher priority is using a key that an execution needs."""
+        """Return whether a schedule of a higher priority is using a key that an execution needs.
+
+        A lower priority gets nothing meanwhile (guides/queues.md).
+        """
         needed = {
             (use.limit, use.key) for use in uses_of(execution, self._now_ms, self.state.level)
         }
@@ -170,7 +173,7 @@ class NamedLimitsChecker:
                 for each in [each for each in self._overrides if each[0] == name]:
                     self._overrides[each] = limits.override(*each) or NO_OVERRIDE
         for key, before in rates.items():
-            if changed[key[0]] > 1 or not _counts_alike(before, self._rate(key)):
+            if changed[key[0]] > 1 or not counts_alike(before, self._rate(key)):
                 self._rate_since_ms[key] = self._now_ms + 1
         for key, override in self._overrides.items() if changed else ():
             if (limits.override(*key) or NO_OVERRIDE) != override:
@@ -251,7 +254,7 @@ class NamedLimitsChecker:
                 granted[key].append((key in charges and charges[key].is_certain, True))
 
     def _is_exempt(self, execution: Execution) -> bool:
-        """The lease of a clean-up uses only what it acquires itself."""
+        """A clean-up uses only what it acquires itself (reference/edge-cases/durable-tasks.md)."""
         return execution.cleans_up
 
     def _uses_of(self, execution: Execution) -> Uses:
@@ -352,6 +355,7 @@ class NamedLimitsChecker:
             yield f"limit_held: a key is granted {until_ms - now_ms} ms before its hold ends"
         if takes_place and allowance.max_concurrency:
             leased = self.state.leased.items()
+            # An idle lease has no place (reference/protocol/durable-tasks.md).
             active = [x for token, x in leased if not (x.is_idle or token in self._were_idle)]
             count = sum(key in self._places_of(one) for one in active)
             self.counts["grants of the last place"] += count == allowance.max_concurrency
@@ -383,8 +387,8 @@ class NamedLimitsChecker:
             self._violated(f"limit_kept: {key} counts {used} instead of {most} at {self._index}")
 
 
-def _counts_alike(before: RateLimit | None, after: RateLimit | None) -> bool:
-    """A window must also hold across a change of its size."""
+def counts_alike(before: RateLimit | None, after: RateLimit | None) -> bool:
+    """Only another period or `burst` may start a count again (reference/edge-cases/queues.md)."""
     if before is None or after is None or before.burst or after.burst:
         return before == after
     return before.per_ms == after.per_ms
@@ -397,7 +401,7 @@ def _most_cost(rate: RateLimit, passed_ms: int) -> float:
 
 
 def unstarted_tokens(pairs: list[tuple[object, object]]) -> list[int]:
-    """Return the leases that workers gave back unstarted, by operations and their results."""
+    """Return the leases that came back unstarted, and are free (reference/protocol/workers.md)."""
     tokens = []
     for operation, results in pairs:
         if isinstance(operation, operations.Release):

@@ -12,7 +12,8 @@ from timeball.cluster.state.model.records import Execution, Job, JobState
 class PreviousSuccesses:
     """The value is exact, except that a run which is created behind a success may get an older one.
 
-    A job may go on from the last success of a finished one with its name; see `_may_go_on`.
+    That is a backfill (reference/edge-cases/schedules.md). A job may also go on from the last
+    success of a finished one with its name (reference/cron.md); see `_may_go_on`.
     """
 
     def __init__(self, counts: Counter[str]) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import asdict, replace
 
-from support.sim.checks.named_limits import unstarted_tokens
+from support.sim.checks.named_limits import counts_alike, unstarted_tokens
 from support.sim.clients.base import Client, Environment
 from support.sim.limits import Quota
 from timeball.client import messages
@@ -97,8 +97,8 @@ class LimitsChecker:
         self.examined = 0
         """Leases granted in queues with settings."""
         self._granted: defaultdict[str, dict[int, int]] = defaultdict(dict)
-        """By token, log times of a queue's starts since it changed, or has had a window."""
-        self._with_window: set[str] = set()
+        """By token, log times of a queue's starts since its count began."""
+        self._rates: dict[str, RateLimit | None] = {}
         self._changes = 0
         self._were_idle: set[Execution] = set()
         self._level = 0
@@ -108,7 +108,7 @@ class LimitsChecker:
     ) -> Iterator[str]:
         """Return the violations after the entry at `index`.
 
-        A queue whose settings this entry changed is skipped, because existing leases continue.
+        A queue that this entry changed is skipped, because running jobs go on (guides/queues.md).
         """
         self._follow_changes(state, list(applied.queues))
         if any(self._granted.values()):
@@ -129,25 +129,24 @@ class LimitsChecker:
         self._level = state.level
 
     def _follow_changes(self, state: StateMachine, queues: list[str]) -> None:
-        """Forget the starts of changed queues. A window must also hold across its change."""
+        """Forget the starts of the queues whose counts may start again."""
         if state.counters.configured - self._changes != len(set(queues)):
             self._granted.clear()  # a snapshot, or several changes of one queue, may hide a gap
         self._changes = state.counters.configured
-        had_window = self._with_window
-        self._with_window = {
-            name
-            for name, queue in state.configured.items()
-            if (rate := queue.settings.rate_limit) and not rate.burst
-        }
-        for queue in set(queues) - (had_window & self._with_window):
-            self._granted.pop(queue, None)
+        before = self._rates
+        self._rates = {name: one.settings.rate_limit for name, one in state.configured.items()}
+        for queue in queues:
+            if not counts_alike(before.get(queue), self._rates.get(queue)):
+                self._granted.pop(queue, None)
 
     def _judge(self, state: StateMachine, queue: str, new: list[Execution]) -> Iterator[str]:
         configured = state.configured.get(queue)
         settings = DEFAULT_QUEUE_SETTINGS if configured is None else configured.settings
         of_queue = (one for one in state.leased.values() if one.job.queue == queue)
-        of_queue = (one for one in of_queue if not one.job.options.workflow)  # only its steps count
-        # An idle lease may have returned, or been made active, later in the same entry.
+        # Only the steps of a scheduled workflow count (reference/protocol/workflows.md).
+        of_queue = (one for one in of_queue if not one.job.options.workflow)
+        # An idle lease does not count (reference/protocol/durable-tasks.md). It may have returned,
+        # or been made active, later in the same entry.
         held = [one for one in of_queue if not (one.is_idle or one in self._were_idle)]
         keys = Counter(one.job.options.concurrency_key for one in held)
         if settings.state == "paused":
@@ -171,7 +170,11 @@ class LimitsChecker:
 
 
 def _is_start(execution: Execution) -> bool:
-    """Judge by the attempts, not by the flag that the limit itself uses."""
+    """Judge by the attempts, not by the flag that the limit itself uses.
+
+    A rate counts no resumption (reference/edge-cases/queues.md), and no clean-up
+    (reference/edge-cases/durable-tasks.md).
+    """
     earlier = [one for one in execution.attempts[:-1] if one.outcome is not Outcome.RELEASED]
     return not (execution.cleans_up or (earlier and earlier[-1].outcome is Outcome.SUSPENDED))
 

@@ -63,6 +63,8 @@ class ReactionsChecker:
         has_option = one.job.options.on_end is not None
         was_edited = self._had_option.get(one.job.id, has_option) != has_option
         if one.job.recurrence is not None and not one.token:
+            # A run that its schedule skips gets none (reference/edge-cases/hooks.md), and one that
+            # is not due yet is still the schedule's (reference/actions.md).
             is_skipped_by_rule = ended is ExecutionState.SKIPPED and why != "expired"
             if is_skipped_by_rule or one.due_ms > state.log_time_ms:
                 return

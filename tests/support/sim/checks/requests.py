@@ -44,26 +44,28 @@ class RequestsChecker:
             # A job that is moved to another time gets another execution, with the same inbox.
             if first.job_id == run.job_id or self._has_passed_on(first, value):
                 self._recipients[value] = run
-            elif run.entity and not self._forgets():
+            # A continuation gets copies of the messages (reference/edge-cases/history.md).
+            elif not (run.continues or self._forgets()):
                 self._violated(
                     f"request_twice: {value} has reached {first.job_id} and {run.job_id}"
                 )
         self._received.update(received)
         for value, stored in table.replies():
             self._replies[value].add(reply := msgspec.msgpack.decode(stored.value))
+            # A step that an operator runs again replies again (guides/clean-up.md).
             if self._latest.setdefault((run.id, value), reply) != reply and not run.is_rewound:
                 self._violated(f"request_twice: {value} has the replies {self._replies[value]}")
         if table.is_closed and table.unread:
             self._violated(f"request_lost: {run.id} has closed its inbox on {table.messages}")
 
     def _has_passed_on(self, run: Tracked, value: str) -> bool:
-        """Whether a job has succeeded without a request, which its key's next job then gets."""
+        """A success passes an unread request to the next job (reference/edge-cases/messages.md)."""
         unread = [one.id for one in run.execution.table.messages]
         has_it = value in self._received or value in [*unread, *_received_by(run)]
         return run.execution.state is ExecutionState.SUCCEEDED and not has_it
 
     def _forgets(self) -> bool:
-        """Whether a repeat may have come after both its receipt and its job were gone."""
+        """Whether a full budget has pushed out the id of a repeat (reference/memory.md)."""
         return self._jobs.around.history.repeats_a_forgotten_id
 
     def has_reply(self, execution_id: str, value: str) -> bool:
@@ -79,6 +81,6 @@ class RequestsChecker:
             self._violated(f"request_reply: the asker of {value} got {reply!r}")
 
     def got_no_reply(self, execution_id: str, value: str, status: str) -> None:
-        """A replayed dead letter may still reply after its asker was told that it has not."""
+        """A replayed dead letter may still reply (reference/protocol/durable-tasks.md)."""
         if self.has_reply(execution_id, value) and not self._jobs.runs[execution_id].was_replayed:
             self._violated(f"request_reply: {execution_id} replied to {value}, which is {status}")

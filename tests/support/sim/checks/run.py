@@ -6,9 +6,9 @@ Neither knows the cluster's internals, so a bug there cannot hide itself.
 
 While a majority of the clocks is right, the checkers use the true time: one clock that is wrong by
 years must make nothing early and must not move log time. In runs where any number of clocks is off
-by seconds, the cluster cannot know the true time. There the checkers use the highest time that any
-leader has used so far, and log time must stay within those seconds. A requested delay counts from
-the time of sending, on the slowest clock of the run.
+by seconds, the cluster cannot know the true time (reference/recovery.md). There the checkers use
+the highest time that any leader has used so far, and log time must stay within those seconds. A
+requested delay counts from the time of sending, on the slowest clock of the run.
 """
 
 from collections import Counter
@@ -107,7 +107,8 @@ class CheckerClock:
 def judge(events: list[Event], final: FinalState, *, sheds_attempts: bool) -> list[str]:
     """Compare what clients observed with the cluster's final state.
 
-    With `sheds_attempts`, an execution that waited for a retry may have lost its earlier attempts.
+    With `sheds_attempts`, an execution that waited for a retry may have lost its earlier attempts
+    (reference/memory.md).
     """
     if sheds_attempts:
         first = {

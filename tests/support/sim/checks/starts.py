@@ -1,6 +1,6 @@
 """Judges rates and holds by the times at which functions really start in their workers.
 
-The manual asks for a margin for the way from the cluster to the work. So a start is left out if the
+Users leave a margin for the way to the work (guides/limits.md). So a start is left out if the
 network or a stopped process has delayed it. The time that a job waits in its worker is no excuse.
 A reserved last attempt must wait for the response to its `start`, so that is a part of its way.
 
@@ -73,7 +73,9 @@ class StartsChecker:
         run, now_ms = self._jobs.runs[context.execution_id], self._around.true_ms()
         is_new = not run.started_token or run.failed_token >= run.started_token != context.token
         run.started_token = max(run.started_token, context.token)
-        if not is_new or run.execution.cancel_requested or not self._is_prompt(context.token):
+        # Rates count no resumption (reference/edge-cases/queues.md), and no clean-up
+        # (reference/edge-cases/durable-tasks.md).
+        if not is_new or run.execution.cleans_up or not self._is_prompt(context.token):
             return
         if context.queue == MIXED_QUEUES[1]:
             self._count(context.queue, 1, run.id)

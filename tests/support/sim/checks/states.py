@@ -71,20 +71,20 @@ def _breaks_after_end(state: StateMachine, job: Job) -> Iterator[str]:
         yield f"after_end: {job.id} waits for the run at {recurrence.planned_ms}, which has ended"
     own = [one for one in recurrence.live.values() if origin_of(one) is Origin.TIMETABLE]
     unbegun = [one for one in own if not one.token]
-    if job.version > 1 or not unbegun:  # an earlier definition may have left any runs
+    if job.version > 1 or not unbegun:  # an edit keeps the runs that are due (reference/cron.md)
         return
     if len(unbegun) > 1:
         yield f"after_end: {job.id} has planned {[one.nominal_ms for one in unbegun]}"
     ended_ms = max((one.finished_ms for one in state.executions_of(job) if one.token), default=0)
     is_early = unbegun[0].due_ms < ended_ms + timetable.rules[0].interval_ms
-    if is_early and not timetable.start_ms:
+    if is_early and not timetable.start_ms:  # a `start` times the first run (reference/cron.md)
         yield f"after_end: {job.id} is due at {unbegun[0].due_ms}, after an end at {ended_ms}"
 
 
 def _leased_at_a_time(state: StateMachine, index: int, touched: list[Any]) -> Iterator[str]:
     """Find jobs with two leased executions, the second of them leased by this entry.
 
-    Editing an overlap rule ends no lease, so an entry with an edit is skipped.
+    An edit ends no run that has begun (reference/cron.md), so an entry with one is skipped.
     """
     held: dict[int, list[Execution]] = defaultdict(list)
     for execution in state.leased.values():
@@ -106,8 +106,10 @@ def _ignores_pause_or_deadline(state: StateMachine, index: int, run: Execution) 
     if is_new_lease and table and table.pause and table.pause.since_ms < now_ms:
         yield f"paused_run: {run.job.id} is leased although it is paused"
     at_ms = ((table and table.deadline_from_ms) or run.nominal_ms) + duration_ms
+    # A clean-up may begin after the deadline, and a job's wait for its turn does not count
+    # (reference/protocol/jobs.md).
     is_limited = duration_ms > 0 and not (run.cancel_requested or run.finished_ms)
-    is_limited = is_limited and at_ms < FOREVER_MS  # or else it waits for its turn
+    is_limited = is_limited and at_ms < FOREVER_MS
     if is_limited and is_new_lease and at_ms <= now_ms:
         yield f"job_deadline: {run.job.id} is leased {now_ms - at_ms} ms after its deadline"
     if state.deadlines.times.get(run) != (at_ms if is_limited else None):
@@ -115,6 +117,7 @@ def _ignores_pause_or_deadline(state: StateMachine, index: int, run: Execution) 
 
 
 def _has_missed_its_cleanup(execution: Execution) -> bool:
+    """A clean-up that is skipped leaves a warning (reference/protocol/durable-tasks.md)."""
     table = execution.table
     if execution.state is not ExecutionState.CANCELLED or table is None or not table.checkpoints:
         return False
@@ -138,9 +141,14 @@ def _may_get_cleanup_later(job: Job, entry: bytes) -> bool:
 
 
 def _takes_a_held_key(state: StateMachine, leased: Execution) -> bool:
-    """The limit is 1, and only a run at the top holds the key, which its descendants inherit."""
+    """The limit is 1, and only a run at the top holds the key, which its descendants inherit.
+
+    In a full queue, a job without `hold_key` that has begun may pass a holder
+    (reference/protocol/durable-tasks.md).
+    """
     job, table = leased.job, leased.table
-    if not job.options.concurrency_key or job.queue != DURABLE or (table and table.overdraws):
+    may_pass = table and table.overdraws and leased.latest.number > 1 and not job.options.hold_key
+    if not job.options.concurrency_key or job.queue != DURABLE or may_pass:
         return False
     waiting = state.list_executions(
         queue=DURABLE, state=ExecutionState.SCHEDULED, limit=1_000
@@ -167,8 +175,8 @@ def _made_in_a_pause(state: StateMachine, execution: Execution) -> bool:
 def _waiting(state: StateMachine, job: Job) -> list[int]:
     """Return the nominal times that wait behind another of their job, if there are too many.
 
-    Backfills, catch-up runs and times that are not reached yet do not count. A job whose rule may
-    have changed, or that had a dead letter replayed, is not checked.
+    Backfills and catch-up runs keep their places in line (reference/cron.md). The state does not
+    show what waited under an earlier rule, or before a replay, so such a job is not checked.
     """
     recurrence = job.recurrence
     if recurrence is None or job.version > 1 or recurrence.timetable.overlap not in MAY_WAIT:

@@ -58,7 +58,10 @@ class StreamChecker:
     def _writers(
         self, execution_id: str, program: list[Step], *, with_failed: bool = True
     ) -> Iterator[tuple[str, list[Step]]]:
-        """Yield an execution, and the descendants whose items reach it."""
+        """Yield an execution, and the descendants whose items reach it.
+
+        The items of a child that fails are discarded in the end (guides/streams.md).
+        """
         yield execution_id, program
         for child, steps in self._tasks.children[execution_id].items():
             if is_streaming(child) and (with_failed or expected_result(steps) != FAILED):

@@ -19,6 +19,7 @@ from timeball.cluster.state.model.durable import checkpoint_bytes
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.durable import CheckpointKind
+from timeball.cluster.state.schema.feature_levels import WAITING_STREAMS
 from timeball.cluster.wire.ids import decode_execution_id, encode_execution_id
 
 MAIN, HELPERS, PLAIN = QUEUES = ("tasks-main", "tasks-helpers", "tasks-plain")
@@ -124,9 +125,9 @@ class TasksChecker:
         self.stored_tokens: dict[tuple[str, str], int] = {}
         self.children: defaultdict[str, dict[str, list[Step]]] = defaultdict(dict)
         """The id and program of each child, by its parent's id."""
-        self.had_no_memory: set[str] = set()
-        """The executions that were unfinished while the budget, or the allowances for the streams
-        of a full queue, had no room for an append."""
+        self.may_lose_items: set[str] = set()
+        """The executions that were unfinished while an append had no room, and could not wait for
+        it. Only an earlier feature level drops items (reference/protocol/durable-tasks.md)."""
         self.first_values: dict[str, list[str]] = {}
         self.last_values: dict[str, list[str]] = {}
         """The names of the values that each execution had when it was created, and ended."""
@@ -148,7 +149,8 @@ class TasksChecker:
     def ran(self, execution_id: str, name: str, token: int) -> int:
         """A checkpoint's function runs under this token. Return how often it has run.
 
-        Only a worker that has lost its lease may run a function whose value is stored.
+        Only a worker that has lost its lease may run a function whose value is stored
+        (reference/protocol/durable-tasks.md).
         """
         held = self.state.leased.get(token)
         if held is not None and held.table is not None and name in held.table.checkpoints:
@@ -179,9 +181,14 @@ class TasksChecker:
         if self.unfinished:
             self.counts["entries over the budget"] += not state.memory.fits(0)
             if not state.memory.fits(_APPEND_BYTES):
-                self.had_no_memory.update(self.unfinished)
+                self._note_shortage()
             self._check_quotas(index, state)
         self._free_before = state.memory.free
+
+    def _note_shortage(self) -> None:
+        self.counts["entries without room for items"] += 1
+        if self.state.level < WAITING_STREAMS:
+            self.may_lose_items.update(self.unfinished)
 
     def _follow(self, execution: Execution) -> int:
         """Return the size of the execution if it has just ended."""
@@ -211,8 +218,8 @@ class TasksChecker:
         expected = expected_result(steps)
         error = execution.latest.error
         is_exhausted = execution.attempts_used >= execution.job.retry.max_attempts
-        if error is not None and error.error_type == "StreamOutOfMemory" and is_exhausted:
-            # A job that has lost items must not succeed.
+        has_lost_items = error is not None and error.error_type == "StreamOutOfMemory"
+        if has_lost_items and is_exhausted and execution_id in self.may_lose_items:
             self.counts["streams without memory"] += 1
             return
         if execution.state is ExecutionState.SUCCEEDED:
@@ -236,7 +243,7 @@ class TasksChecker:
         return size
 
     def _allowance_of_streams(self, state: StateMachine, queue: str, excess: int) -> int:
-        """Items may exceed a quota by what was free when they were written, and by a reserve."""
+        """Items may exceed a quota by what was free, and by a reserve (guides/streams.md)."""
         overshoot = excess - state.durable.debts.get(queue, 0)
         room = max(self._free_before, state.memory.free, self._overdraft_bytes // 2)
         self._overshoots[queue] = max(self._overshoots[queue], min(overshoot, room))
@@ -255,8 +262,9 @@ class TasksChecker:
             least = self._overdraft_bytes // 2
             allowances = max(state.memory.free, least) + max(state.memory.limit // 10, least)
             if counts.size + 2 * _APPEND_BYTES > quota + allowances:
-                self.had_no_memory.update(self.unfinished)
-            most = quota + quota // 8 + self._overdraft_bytes  # both margins, and two holders
+                self._note_shortage()
+            # Both margins, two holders, and the jobs that were let through (reference/memory.md).
+            most = quota + quota // 8 + self._overdraft_bytes
             most += len(self._let_through & self.unfinished.keys()) * self._overdraft_bytes // 2
             most += self._allowance_of_streams(state, queue, counts.size - quota)
             if counts.size > most and queue not in self._over_quota:

@@ -62,7 +62,11 @@ class TenantPauser(Client):
 def find_paused_leases(
     state: StateMachine, index: int, entry: bytes, counts: Counter[str]
 ) -> Iterator[str]:
-    """Return a violation for each lease that an entry grants to a tenant that was paused before."""
+    """Return a violation for each lease that an entry grants to a tenant that was paused before.
+
+    Cancelled jobs clean up meanwhile (guides/tenants.md). No worker gets the run of a scheduled
+    workflow, so only its steps wait (reference/protocol/workflows.md).
+    """
     if not state.paused_tenants:
         return
     counts["entries in a tenant's pause"] += 1

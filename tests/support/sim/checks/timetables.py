@@ -2,6 +2,7 @@
 
 The expected times are computed arithmetically (`support.sim.schedules`). A request whose response
 was lost may have been applied, or may be applied later, so nothing that depends on it is checked.
+What an edit, `immediately`, `after_end`, a skip or an overlap rule allows is in reference/cron.md.
 """
 
 from collections import defaultdict
@@ -25,11 +26,11 @@ from timeball.client.messages import ExecutionView, JobExplained, Timetable
 from timeball.cluster.state.schema.bounds import MAX_LOOKAHEAD_MS
 
 AHEAD_MS = 25
-"""A lease may commit this long before the time at which its attempt counts as claimed."""
+"""A lease may commit this long before it counts as claimed (reference/protocol/workers.md)."""
 _LONGER_THAN_A_RUN_MS = 3_600_000
 """Of later times only the planned one is counted, which may be years ahead."""
 LEDGER_LINES = 100
-"""How many history lines a job keeps for times without an execution."""
+"""How many lines a job's explanation keeps for times without an execution (reference/http.md)."""
 ADVANCES = ("put", "create", "update")
 """The requests that may change a job's definition."""
 
@@ -323,10 +324,7 @@ def judge_pauses(seen: Timetables) -> Iterator[str]:
 
 
 def _in_force_us(pause: Responded) -> int:
-    """What is leased goes on in a pause, and a lease may be granted just before its due time.
-
-    That an occurrence without a lease is withdrawn at once is checked exactly in `sim_states`.
-    """
+    """A lease may be granted just before its due time (reference/protocol/workers.md)."""
     return pause.at_us + MAX_LOOKAHEAD_MS * 1000
 
 
@@ -388,7 +386,8 @@ def judge_triggers(seen: Timetables) -> Iterator[str]:
     for request, answers in by_request.items():
         made = {execution for response in answers for execution in response.executions}
         repeated = {"skipped" if answers[0].status == "skipped" else "duplicate"}
-        if seen.forgets:  # only the execution shows that it was skipped
+        # Either status fits a repeat (reference/http.md), and only the execution shows the skip.
+        if seen.forgets:
             repeated.add("duplicate")
             if answers[0].status == "duplicate":  # the archive may have been unavailable then
                 repeated.add("skipped")

@@ -15,10 +15,14 @@ class TurnChecker:
 
     Only *plain* jobs are compared, which any claim can take at once. A key is left out while it has
     other jobs: it has a turn for each kind of worker, and a job may use one and then meet a limit.
+
+    Keys need not take turns while a new leader loads (reference/edge-cases/queues.md), or while
+    jobs wait for room (reference/memory.md).
     """
 
     def __init__(self, counts: Counter[str]) -> None:
         self._counts = counts
+        self._paused: set[str] = set()
         self._reset(None)
 
     def _reset(self, scheduler) -> None:
@@ -32,12 +36,12 @@ class TurnChecker:
 
     def find_violations(self, group, index: int, entry: bytes, applied) -> Iterator[str]:
         scheduler, state = group.dispatcher._scheduler, group.state
-        is_off = scheduler is None or scheduler.is_loading or state.paused_tenants
-        if is_off or scheduler.ready.without_room.short_queues:
+        if scheduler is None or scheduler.is_loading or scheduler.ready.without_room.short_queues:
             self._reset(None)
             return
         changed = [one for one in applied.touched if isinstance(one, Execution)]
-        if scheduler is not self._scheduler:
+        if scheduler is not self._scheduler or self._paused != set(state.paused_tenants):
+            self._paused = set(state.paused_tenants)
             self._reset(scheduler)
             changed += [one for _, bucket in state.pending.upto(1 << 62) for one in bucket]
         else:
@@ -58,6 +62,7 @@ class TurnChecker:
             return
         job, options = execution.job, execution.job.options
         needs = options.task or options.requires or execution.table or job.recurrence
+        needs = needs or job.tenant in self._paused
         if needs or options.concurrency_key or options.limits or options.batch or options.debounce:
             keys = [job.partition, options.concurrency_key, *(x.key for x in options.limits)]
             keys += [options.batch.key] if options.batch else []

@@ -2,7 +2,7 @@
 
 The evidence is what clients submitted, and the events of ordinary jobs in log order. A job's
 payload says which step or follow-up it is, and a completion's result is its token. The rules are
-those of the protocol reference. A workflow's view is only ever the subject of a check.
+those of reference/protocol/workflows.md. A workflow's view is only ever the subject of a check.
 
 What must hold:
 

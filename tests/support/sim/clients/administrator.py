@@ -10,9 +10,11 @@ node that says so falsely therefore causes a second effect too.
 
 import asyncio
 import random
+from collections import Counter
 from typing import Any
 
 from support.sim.clients.base import ADMINISTERED, BULK_QUEUES, Client, Environment
+from support.sim.clients.outbox import Relays
 from timeball.client import messages
 from timeball.cluster.background.bulk_runner import STEP_EXECUTIONS
 
@@ -43,6 +45,8 @@ class Administrator(Client):
         self._queue_version = 0
         self._saw_gap = False
         """Whether a response in this scenario said that it lacks part of the archive."""
+        self._lists_dead = False
+        """Whether this scenario has asked for its dead letters."""
         self.process.start(self._administer())
 
     def _scenarios(self) -> list[Any]:
@@ -51,7 +55,7 @@ class Administrator(Client):
     async def _administer(self) -> None:
         try:
             while self.around.true_ms() < self.around.ends_ms:
-                self._saw_gap = False
+                self._saw_gap = self._lists_dead = False
                 await self.rng.choice(self._scenarios())()
         except Abandoned:
             await self._cancel_all()
@@ -60,7 +64,8 @@ class Administrator(Client):
                     await asyncio.sleep(0.5)
                 await self._cancel_all()
         except Contradiction as contradiction:
-            if not (self._saw_gap or self._may_have_lost_dead_letters()):
+            # An archive that says so may lack dead letters (reference/archive.md).
+            if not (self._saw_gap or (self._lists_dead and self._may_have_lost_dead_letters())):
                 self.around.violated(f"idempotency: {contradiction}")
             await self._cancel_all()
         self.ended.set()
@@ -171,6 +176,7 @@ class Administrator(Client):
         expect("the last purge", moved.moved, DEAD_LETTERS - 3)
 
     async def _dead(self) -> list[str]:
+        self._lists_dead = True
         page = await self._read("/v1/dead", messages.ExecutionList, f"&queue={self.dead_queue}")
         return [execution.execution_id for execution in page.executions]
 
@@ -231,6 +237,12 @@ class BulkAdministrator(Administrator):
     queues = BULK_QUEUES
     dead_queue = BULK_QUEUES[1]
 
+    def __init__(
+        self, around: Environment, name: str, rng: random.Random, relays: Relays | None
+    ) -> None:
+        self._relays = relays
+        super().__init__(around, name, rng)
+
     def _scenarios(self) -> list[Any]:
         return [self._bulk_actions]
 
@@ -245,7 +257,7 @@ class BulkAdministrator(Administrator):
         )
         batch, tagged = messages.NewJobs([job] * count), messages.BulkFilter(tag=tag)
         await self._create(batch)
-        await self._act("run_now", tagged, count)
+        await self._act("run_now", messages.BulkFilter(queue=job.queue, tag=tag), count)
         await self._act("move", tagged, count, self.dead_queue)
         if count < DEAD_LETTERS:
             await self._let_die(count)
@@ -258,12 +270,19 @@ class BulkAdministrator(Administrator):
         action = await self._send("POST", "/v1/bulk", messages.BulkAction, start)
         while action.state == "running":
             action = await self._read(f"/v1/bulk/{action.bulk_id}", messages.BulkAction)
-        if action.changed < count and self.around.limits.refuses and kind in ("move", "retry"):
+        left = Counter({one.reason: one.count for one in action.left_alone})
+        # It counts the outbox's rows that may match (guides/outbox.md). Relays report a row's
+        # queue, but not its tags, and no row is a dead letter.
+        may_match = self._relays is not None and wanted.queue is None and kind != "retry"
+        rows = min(left["in_outbox"], self._relays.rows if may_match else 0)
+        self.around.history.counts["outbox rows in bulk actions"] += rows
+        # A full queue takes no further job (reference/memory.md).
+        may_be_full = self.around.limits.refuses and kind in ("move", "retry")
+        refused = left["no_room"] if may_be_full else 0
+        outcome = (action.state, action.matched, action.changed)
+        expect(f"bulk {kind}", outcome, ("finished", count + rows, count - refused))
+        if refused:
             raise Abandoned
-        # Relays report no tags, so the rows of the outbox's client count as possible matches.
-        rows = sum(one.count for one in action.left_alone if one.reason == "in_outbox")
-        outcome = (action.state, action.matched - rows, action.changed)
-        expect(f"bulk {kind}", outcome, ("finished", count, count))
 
 
 def expect(what: str, found: Any, expected: Any) -> None:

@@ -9,6 +9,7 @@ version's declaration as a whole.
 What must hold:
 
 - A pinned run and its children stay on their version, unless they are moved.
+- All versions make the same calls, so the replay of a moved run is never parked.
 - No job keeps returning to code that has declined it. A decline frees a run that has restarted.
 - A draining version declares nothing, and begins only runs that other code has declined.
 - No older worker undoes the declared version, and a resume restores it.
@@ -66,16 +67,17 @@ def make_app(version: str, workload: DeployWorkload) -> App:
     retry = Retry(max_attempts=100, backoff="fixed", initial_ms=300)
     app = App("deployed", queue=DEPLOYED, version=version, retry=retry)
 
+    async def own_version() -> str:
+        return version
+
     async def work(number: int, sleep_ms: int) -> None:
         run = current_execution()
-        # A run that is moved passes another version to its stored calls, and must not be parked.
-        with run.unchecked():
-            workload.ran(number, await run.checkpoint("begin", _same, version), version)
+        began_on = await run.checkpoint("begin", own_version)
+        workload.ran(number, began_on, version)
         if number % 2 and not run.restart_value(bool, False):
             run.restart(True)
         await run.sleep("sleep", timedelta(milliseconds=sleep_ms))
-        with run.unchecked():
-            await run.call("child", child.step(number, version))
+        await run.call("child", child.step(number, began_on))
 
     async def without_note(number: int, sleep_ms: int) -> None:
         await work(number, sleep_ms)
@@ -91,14 +93,10 @@ def make_app(version: str, workload: DeployWorkload) -> App:
     app.task(name="order", pinned=True, tags=[version], sensitive=sensitive)(function)
 
     @app.task(name="child")
-    async def child(number: int, called_by: str) -> None:
-        workload.ran(number, called_by, version)
+    async def child(number: int, began_on: str) -> None:
+        workload.ran(number, began_on, version)
 
     return app
-
-
-async def _same(value: str) -> str:
-    return value
 
 
 class DeployWorkload:
@@ -120,7 +118,8 @@ class DeployWorkload:
         self._unfinished: set[int] = set()
         self._submitted: list[tuple[int, str]] = []
         self._moved: set[int] = set()
-        self._moves_all = False
+        self._moved_versions: set[str] = set()
+        """The runs, and the versions with all their runs, that the operator has asked to move."""
         self._pins: dict[int, str] = {}
         """The version of each job, when an entry last touched it."""
         self._pins_of_lease: dict[int, set[str]] = {}
@@ -154,18 +153,19 @@ class DeployWorkload:
     def ran(self, number: int, began_on: str, version: str) -> None:
         """A run or its child executes on `version`.
 
-        A move takes effect with the next lease. The repeat of a claim whose response was lost
-        returns the earlier lease, whose delivery then already names the new version.
+        Only a move changes a run's version (guides/deploys.md), from its next lease on. The repeat
+        of a claim returns the earlier lease, whose delivery then already names the new version.
         """
         self.counts["pinned runs"] += 1
         delivery, own = current_execution().delivery, f"deployed@{version}"
-        may_be_moved = self._moves_all or number in self._moved
+        may_be_moved = number in self._moved or f"deployed@{began_on}" in self._moved_versions
+        self.counts["moved runs that go on"] += began_on != version
         named = delivery.durable and delivery.durable.pinned_to
         if own not in self._pins_of_lease[delivery.token]:
             self.around.violated(f"pinned: run {number} is on {version}, which it is not pinned to")
         elif named != own and not (may_be_moved and named == MOVED_TO):
             self.around.violated(f"pinned: the delivery of run {number} on {version} names {named}")
-        elif began_on != version and not may_be_moved:
+        elif began_on != version and not (may_be_moved and own == MOVED_TO):
             self.around.violated(f"pinned: run {number} began on {began_on}, and is on {version}")
 
     def applied(self, index: int, term: int, state: StateMachine, applied: ApplyResult) -> None:
@@ -196,7 +196,7 @@ class DeployWorkload:
                     self.around.violated(f"version_overtakes: {name} was not resumed")
 
     def _yields(self, former: str, version: str) -> bool:
-        """Whether a version's declaration may be replaced at once by an earlier declaration."""
+        """Whether a version is no longer in charge (reference/edge-cases/deploys.md)."""
         old, new, order = f"deployed@{former}", f"deployed@{version}", self._order
         return old in self._was_draining or (new in order and old not in order[: order.index(new)])
 
@@ -235,7 +235,7 @@ class DeployWorkload:
             self.around.violated(f"declared_task_call: job {job.id} does not fit version {version}")
 
     def _check_lease(self, execution: Execution) -> None:
-        """All versions have the task, so a draining one begins only what another has declined."""
+        """A draining version begins only leftovers (guides/deploys.md): here, declined jobs."""
         job, version = execution.job, self.version_of[execution.latest.worker]
         pin = execution.table and execution.table.pin
         if pin and pin.token == execution.token and self._is_draining(version):
@@ -260,6 +260,8 @@ class DeployWorkload:
         listed = self._state.durable.pinned.get(execution.version, {}).get(DEPLOYED, ())
         if execution.version and (execution in listed) == has_ended:
             violated(f"pinned_count: {execution.version} counts job {job} wrongly")
+        if parked := execution.table and execution.table.parked:
+            violated(f"deploy_parked: job {job} is parked: {parked.message}")
         attempt = execution.latest if execution.token else None
         if attempt and attempt.error and attempt.error.error_type == "InvalidArguments":
             if attempt.outcome is not Outcome.RELEASED:
@@ -269,8 +271,9 @@ class DeployWorkload:
             declines[attempt.token] = self.version_of[attempt.worker]
             if execution.version == f"deployed@{declines[attempt.token]}":
                 violated(f"declined_pinned: job {job} stays on the version that has declined it")
-            # A new leader may be the one that commits a decline. A restart or a move forgets them.
-            most = 1 + 2 * len(self._terms) + 10 * (self._moves_all or bool(self._moved))
+            # Each new leader lets every code decline once more (reference/protocol/workers.md), and
+            # may also be the one that commits a decline. A restart forgets them too.
+            most = 1 + 2 * len(self._terms)
             if max(Counter(declines.values()).values()) > most:
                 violated(f"declined_spins: job {job} returns to a version that has declined it")
         if has_ended and execution.state is not ExecutionState.SUCCEEDED:
@@ -315,7 +318,8 @@ class DeployWorkload:
             await rng.choice([client.drain_version, self._resume])(version)
             return
         if rng.random() < 0.2:
-            self._moves_all, selection = True, {"version": version}
+            self._moved_versions.add(version)
+            selection = {"version": version}
         else:
             number, execution_id = rng.choice(self._submitted[-4:])
             self._moved.add(number)

@@ -76,7 +76,7 @@ class Relays:
         self._db = sqlite3.connect(":memory:", isolation_level=None)
         self._table = OutboxTable(Link("sqlite", self._execute, lambda: None))
         self._table.create()
-        self._rows = 0
+        self.rows = 0
         """How many were committed. The number of a row is its job's payload."""
         self._keep_ms = rng.choice([2_000, 3_600_000])
         self._pending: set[int] = set()
@@ -91,7 +91,7 @@ class Relays:
     def judge(self) -> Iterator[str]:
         """Return the violations, once the cluster is at rest."""
         created = self._around.history.executions_by_payload(RELAYED)
-        for row in range(self._rows):
+        for row in range(self.rows):
             executions = created[row]
             if len(executions) > 1 or not (executions or row in self._pending):
                 rule = "outbox_twice" if executions else "outbox_lost"
@@ -110,13 +110,13 @@ class Relays:
         while around.true_ms() < around.ends_ms:
             for _ in range(rng.randint(1, 3)):
                 uses = around.limit_uses()
-                job = messages.NewJob(queue=RELAYED, payload=self._rows, retry=_RETRY, limits=uses)
+                job = messages.NewJob(queue=RELAYED, payload=self.rows, retry=_RETRY, limits=uses)
                 job = msgspec.structs.replace(job, batch=around.batch())
-                row = job_row(encode(job))._replace(key=f"{self._rows:016}")
+                row = job_row(encode(job))._replace(key=f"{self.rows:016}")
                 self._execute(*next(table.inserts("sqlite", [row])))
-                self._rows += 1
+                self.rows += 1
             await asyncio.sleep(rng.choice([0.3, 1.0, 2.0]))
-        self._counts["outbox rows"] += self._rows
+        self._counts["outbox rows"] += self.rows
         await self._wait_for_the_relays()
         for process in self._hosts.values():
             self._kill(process)

@@ -201,13 +201,14 @@ class TaskWorkload:
                 mistake = reader.mistake()
             except (*_TEMPORARY, NotCaughtUp):
                 continue
-            except TooLarge as error:  # a full cluster drops the last items, and says so
+            except TooLarge as error:
                 self.checker.counts["streams cut short"] += 1
-                was_full = execution_id in self.checker.had_no_memory
+                was_full = execution_id in self.checker.may_lose_items
                 mistake = "" if was_full else f"task_stream: {execution_id}: {error}"
-            except NotFound as error:  # retention may have removed the execution, and no more
+            except NotFound as error:  # a stream lasts as long as its job (guides/streams.md)
                 self.checker.counts["streams gone"] += 1
-                is_gone = execution_id in self.checker.ended and "position" not in error.detail
+                history = self.around.history
+                is_gone = history.may_be_gone(execution_id) and "position" not in error.detail
                 mistake = "" if is_gone else f"task_stream: {execution_id}: {error}"
             if mistake:
                 self.around.violated(mistake)
