@@ -187,6 +187,12 @@ class ExecutionView(Answer, frozen=True):
     parked: Parked | None = None
     """Set while its replay differs from its checkpoints, also during a further try."""
     tenant: str | None = None
+    scheduled_at: str | None = None
+    """The time that a schedule's run is for. Its children, steps and copies have it too."""
+    time_zone: str | None = None
+    """The zone of that schedule, if it has one."""
+    previous_success_at: str | None = None
+    """The time of the latest earlier run that had succeeded when that run began."""
 
     @property
     def progress(self) -> Any:

@@ -222,4 +222,4 @@ class StepContext(Answer, frozen=True):
     parents: list[ParentResult] | None
     """None if they are too many or too large to be included: get them page by page."""
     nominal_ms: int | None = None
-    """The nominal time of the execution that started the workflow, such as a scheduled run's."""
+    """The time that the execution which started the workflow is for, such as a scheduled run's."""

@@ -31,6 +31,7 @@ from timeball.cluster.state.schema.definitions import (
     Options,
     Reaction,
     RetryPolicy,
+    Scheduled,
     Timetable,
 )
 from timeball.cluster.state.schema.durable import (
@@ -78,6 +79,7 @@ from timeball.cluster.state.schema.operations import (
     StageLetter,
     StartBulk,
     Succeed,
+    SucceedWithFollowUps,
     Success,
     Suspend,
     TriggerJob,
@@ -90,6 +92,7 @@ from timeball.cluster.state.schema.settings import Budget, QueueChange, QueueSet
 from timeball.cluster.state.schema.streams import Append, Items
 from timeball.cluster.state.schema.task_schedules import Lineage, TaskPut
 from timeball.cluster.state.schema.worker_profiles import WorkerProfile
+from timeball.cluster.state.schema.workflows import GraphPart
 
 ROOT = Path(__file__).resolve().parents[2]
 SCALARS = (int, float, str, bytes, bytearray, enum.Enum, type(None))
@@ -135,8 +138,8 @@ NOT_IN_ARCHIVE = fields(
     ExecutionTable="parked pause places waiting_for",
     Recurrence="live history former known_ms asked begun successes previous size after_end rounds",
     Workflow=(
-        "agenda dropping scope schedule_queue time_zone previous_success_ms queues edges size usage"
-        " memory_bytes"
+        "agenda dropping scope schedule_queue time_zone previous_success_ms scheduled_ms queues"
+        " edges size usage memory_bytes"
     ),
     Subgraph="causes failed jobs open open_steps unmet result_bytes",
     Graph="id users roots requirements size job_sizes usage",
@@ -267,8 +270,20 @@ def sample_states():
     busy.apply(SetTenantPaused("acme", True))
     busy.apply(Audited("app", "signIn", note=AuditNote(note.retention)))
     others = [durable_state(), limited_state(), requests_state(), copies_state(), erased_state()]
-    others.append(shares_state())
+    others += [shares_state(), scheduled_state()]
     return [*machines, driver.machine, busy.machine, dead_holder_state(), *others, restored_state()]
+
+
+def scheduled_state():
+    """An ended copy of a schedule's run, and the workflow that it has started."""
+    driver = Driver()
+    options = Options(scheduled=Scheduled(driver.now_ms - 1_000, "Europe/Berlin", 1_000))
+    driver.apply(CreateJobs("", [NewJob("q", b"\xc0", options=options)]))
+    (copy,) = driver.machine._store.jobs.newest_first()
+    run = copy.id, copy.planned_ms
+    (token,) = driver.apply(Claim("w", "", 1_000, [run]))
+    driver.apply(SucceedWithFollowUps(Success(*run, token, b"\xc0"), steps=GraphPart(steps("a"))))
+    return driver.machine
 
 
 def shares_state():

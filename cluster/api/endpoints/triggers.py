@@ -44,16 +44,24 @@ from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.views.jobs import marked_call, render_policy, render_settings
 from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.history.letter_records import read_archived
-from timeball.cluster.history.lookups import find_execution, find_job, not_found
+from timeball.cluster.history.lookups import (
+    find_execution,
+    find_job,
+    not_found,
+    required,
+    with_archived,
+)
 from timeball.cluster.history.past_runs import past_runs
 from timeball.cluster.http.messages import Request
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import walk_far
 from timeball.cluster.search.arguments import outline_of
 from timeball.cluster.services.node import all_results
+from timeball.cluster.state.apply.longer_timeouts import next_timeout_ms
 from timeball.cluster.state.apply.overlap import BUFFER_FULL, OVERLAP
 from timeball.cluster.state.model.records import Execution, Job, JobState, Runs
 from timeball.cluster.state.model.run_facts import definition_of, options_of
+from timeball.cluster.state.model.scheduled_times import scheduled_of, with_scheduled
 from timeball.cluster.state.model.timetables import was_skipped
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.definitions import Options
@@ -302,8 +310,9 @@ def _execution_ids(job_id: int, nominals: Sequence[int]) -> list[str]:
     summary="Submit a copy of a finished or recurring job, optionally with other arguments",
     description="""
     The copy runs once, now. It has the job's queue, options and headers, but no idempotency key,
-    debounce or `expires_at`. With the id of a schedule's run, it has the arguments, tags and
-    options that this run had, and with the schedule's id the present ones.
+    debounce or `expires_at`. With the id of a schedule's run, it has the time, arguments, tags and
+    options that this run had, and with the schedule's id the present ones. After a timeout it gets
+    a longer one, as a replay would.
 
     `args` and `remove` edit the `args` of a task's call, or else the keys of the payload. Bytes and
     timestamps that an edit repeats as JSON keep their types, and a type hint stays while its value
@@ -333,7 +342,8 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
     # before it deletes such values, so it is read before the job is.
     barrier = services.state.erasures.barrier
     present = await _find_original(call)
-    job = await _as_of_run(call, present)
+    ended = await _find_run(call, present)
+    job = _as_of_run(present, ended)
     call.require_limits_of(job)
     await services.time_slice.wait_for_time()
     payload = edited_payload(job, job.payload, body)
@@ -360,6 +370,8 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
     parser = JobParser(call, request_id, checksummed=True)
     parser.is_copy = not is_edited
     parsed = parser.build(copy, "", app=job.options.app)
+    if ended is not None:
+        parsed.job = in_place_of(call, parsed.job, ended)
     pending = PendingCreate(
         call, request_id, parsed=parsed, checksum=parser.checksum, warnings=warnings
     )
@@ -367,13 +379,24 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
     return pending.finish()
 
 
-async def _as_of_run(call: ApiCall, job: Job) -> Job:
-    """Return a schedule's job as it was for the run in the path, or else the job itself."""
+async def _find_run(call: ApiCall, job: Job) -> Execution | None:
+    """Return the execution that the path names; None if it names a whole schedule."""
+    if isinstance(job.executions, Execution):
+        return job.executions
+    if job.recurrence is None:  # a job from the archive holds no execution
+        archived, _ = await required(with_archived(call, job, None, 1))
+        if not archived:
+            raise not_found(call, no_such_job(call.request))
+        return archived[0]
     given = call.request.parameters["job_id"]
-    # Only the id of an execution has a "-", and a job at version 1 was never edited.
-    if job.recurrence is None or job.version == 1 or "-" not in given:
+    # Only the id of an execution has a "-".
+    return await require_execution(call, given) if "-" in given else None
+
+
+def _as_of_run(job: Job, run: Execution | None) -> Job:
+    """Return a schedule's job as it was for one of its runs, or else the job itself."""
+    if run is None or job.recurrence is None:
         return job
-    run = await require_execution(call, given)
     definition = definition_of(run)
     return Job(
         id=job.id,
@@ -398,6 +421,17 @@ def copy_of(call: ApiCall, job: Job, options: Options, payload: Any) -> messages
     # The parser takes the task from a call, and refuses a `task` that an edit has made differ.
     settings["task"] = "" if called_task(payload) else options.task
     return messages.NewJob(payload=payload, retry=render_policy(job.retry), **settings)
+
+
+def in_place_of(
+    call: ApiCall, copy: operations.NewJob, original: Execution, *, is_pinned: bool = False
+) -> operations.NewJob:
+    """Give a copy the time of its original, and the timeout that a replay of that would have."""
+    state = call.services.state
+    if copy.timeout_ms and not is_pinned:
+        timeout_ms = next_timeout_ms(state.declarations.tasks, original)
+        copy = replace(copy, timeout_ms=max(copy.timeout_ms, timeout_ms))
+    return with_scheduled(copy, scheduled_of(original), state.level)
 
 
 async def _find_original(call: ApiCall) -> Job:

@@ -48,6 +48,7 @@ from timeball.cluster.state.model.run_facts import (
     retry_of,
     timeout_of,
 )
+from timeball.cluster.state.model.scheduled_times import scheduled_of
 from timeball.cluster.state.model.timetables import time_zone_of
 from timeball.cluster.state.model.workflows import Subgraph, workflow_id_of
 from timeball.cluster.state.schema.bounds import ATTEMPTS_KEPT
@@ -132,6 +133,7 @@ def execution_view(
     workflow_id = workflow_id_of(execution) if step is None else step[0].workflow.id
     result, result_types = render_result(execution.result, form)
     table = execution.table
+    run = scheduled_of(execution)
     return messages.ExecutionView(
         execution_id=encode_execution_id(str(job.id), execution.nominal_ms),
         job_id=str(job.id),
@@ -167,6 +169,9 @@ def execution_view(
         deadline_at=render_optional(deadline_of(execution)),
         paused=None if table is None else pause_of(table),
         parked=None if table is None else parked_view(table),
+        scheduled_at=None if run is None else render_timestamp(run.time_ms),
+        time_zone=None if run is None else run.time_zone or None,
+        previous_success_at=None if run is None else render_optional(run.previous_success_ms or 0),
     )
 
 
@@ -230,7 +235,7 @@ def deliveries(
             definition_of(execution).priority,
             execution.job.partition_key,
         )
-        if step is not None:
+        if step is not None or (options is not NO_OPTIONS and options.scheduled is not None):
             delivery = with_schedule(delivery, execution, step)
         if options is not NO_OPTIONS and options.concurrency_key:
             delivery = replace(delivery, concurrency_key=options.concurrency_key)
@@ -249,20 +254,18 @@ def deliveries(
 def with_schedule(
     delivery: messages.Delivery, execution: Execution, step: tuple[Subgraph, int] | None
 ) -> messages.Delivery:
-    """Add the fields that describe a run of a schedule, to the run itself or to its step."""
-    if step is None:
-        zone = time_zone_of(execution)
-        previous_ms = previous_success_of(execution)
-        return replace(delivery, time_zone=zone, previous_success_ms=previous_ms)
-    workflow = step[0].workflow
-    # A step is a one-shot job, so these fields come from the run that has started its workflow.
-    if workflow.started_by is None or workflow.time_zone is None:
+    """Add the fields that describe a run of a schedule, if the execution has its time from one."""
+    # A step that was created below feature level 24 does not have them itself.
+    scheduled = scheduled_of(execution) if step is None else step[0].workflow.scheduled
+    if scheduled is None:
         return delivery
     return replace(
         delivery,
-        time_zone=workflow.time_zone,
-        previous_success_ms=workflow.previous_success_ms,
-        scheduled_ms=workflow.started_by[1],
+        # Commands and webhooks read this field. For a step, they have `step.nominal_ms`.
+        nominal_ms=scheduled.time_ms if step is None else delivery.nominal_ms,
+        time_zone=scheduled.time_zone,
+        previous_success_ms=scheduled.previous_success_ms,
+        scheduled_ms=scheduled.time_ms,
     )
 
 

@@ -46,9 +46,10 @@ class StepContexts:
             if fits and (self._loads_values or not has_stored_result(found)):
                 self._free_bytes -= size
                 parents = render_parents(found, self._form)
-        workflow_id = encode_workflow_id(subgraph.workflow.id)
-        started_by = subgraph.workflow.started_by
-        nominal_ms = None if started_by is None else started_by[1]
+        workflow = subgraph.workflow
+        workflow_id = encode_workflow_id(workflow.id)
+        started_by = workflow.started_by
+        nominal_ms = None if started_by is None else workflow.scheduled_ms or started_by[1]
         return _StepContext(workflow_id, subgraph.name_of(place), parents, nominal_ms)
 
 

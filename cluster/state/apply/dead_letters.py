@@ -8,17 +8,22 @@ replayed and has died again for another reason is then left alone, and a repeat 
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from timeball.cluster.state.apply.durable import replays, successors, tables
 from timeball.cluster.state.apply.executions import reschedule
+from timeball.cluster.state.apply.longer_timeouts import next_timeout_ms
 from timeball.cluster.state.apply.retention import delete_dead
+from timeball.cluster.state.apply.run_definitions import present_definition
 from timeball.cluster.state.indexes import continued
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.records import Execution, ExecutionState, JobState
+from timeball.cluster.state.model.run_facts import timeout_of
 from timeball.cluster.state.model.transitions import TransitionEvent
 from timeball.cluster.state.model.workflows import workflow_id_of
 from timeball.cluster.state.schema.api_keys import in_scope
-from timeball.cluster.state.schema.feature_levels import REFUSED_REPEATS
+from timeball.cluster.state.schema.feature_levels import LONGER_TIMEOUTS, REFUSED_REPEATS
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, PurgeDead, Replay
 from timeball.cluster.state.schema.results import ItemResult
 from timeball.cluster.state.store import Store
@@ -81,6 +86,9 @@ def _reopen(store: Store, execution: Execution) -> ItemResult:
     if (run := store.workflows.get(workflow_id_of(execution))) is not None:
         store.workflows.will_change(run)
         run.scope = store.scope  # a later entry retries it
+    # A pinned run goes on with its own version's code, and so with that code's timeout.
+    if store.level >= LONGER_TIMEOUTS and not execution.version:
+        _lengthen_timeout(store, execution)
     job.state = JobState.ACTIVE
     execution.attempts_used = 0
     execution.reason = ""
@@ -96,6 +104,16 @@ def _reopen(store: Store, execution: Execution) -> ItemResult:
     tables.start_deadline(store, execution)
     store.counters.replayed += 1
     return ItemResult.ACCEPTED
+
+
+def _lengthen_timeout(store: Store, dead: Execution) -> None:
+    timeout_ms = next_timeout_ms(store.declarations.tasks, dead)
+    job = dead.job
+    if job.recurrence is None:
+        job.timeout_ms = timeout_ms
+    elif timeout_ms != timeout_of(dead):
+        kept = job.recurrence.begun.get(dead.nominal_ms) or present_definition(job, store.level)
+        job.recurrence.set_definition(dead.nominal_ms, replace(kept, timeout_ms=timeout_ms))
 
 
 def would_repeat_steps(store: Store, execution: Execution) -> bool:

@@ -309,7 +309,8 @@ def _leave_line(store: Store, recurrence: Recurrence, execution: Execution) -> N
         ran = run_definitions.present_definition(job, store.level)
         recurrence.keep_definition(execution.nominal_ms, ran)
     elif execution.state is not _DEAD:  # which may be replayed
-        recurrence.forget_previous(execution.nominal_ms)
+        if store.level < feature_levels.SCHEDULED_TIMES:  # from then on, a rerun needs it
+            recurrence.forget_previous(execution.nominal_ms)
         if store.level < feature_levels.RUN_DEFINITIONS:
             recurrence.forget_definition(execution.nominal_ms)
 

@@ -260,6 +260,7 @@ def _changed_options(before: Options, change: Change) -> Options:
             change.options.replacing(before),
             concurrency_key=before.concurrency_key,
             debounce=before.debounce,
+            scheduled=before.scheduled,
         )
     return replace(
         before,

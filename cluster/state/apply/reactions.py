@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from timeball.cluster.state.model.expiry import EXPIRED
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.run_facts import definition_of, options_of, payload_of
+from timeball.cluster.state.model.scheduled_times import scheduled_of
 from timeball.cluster.state.model.sizes import reaction_bytes
 from timeball.cluster.state.model.workflows import ID_PREFIX, SKIPPED, Subgraph
 from timeball.cluster.state.schema import feature_levels
@@ -40,7 +41,8 @@ def execution_ended(store: Store, execution: Execution, reaction: Reaction) -> N
     state = execution.state.name.lower()
     ending = _ending(store, job.queue, options_of(execution), state, execution.reason)
     ending["execution_id"] = f"{job.id}-{execution.nominal_ms}"
-    ending["nominal_ms"] = execution.nominal_ms
+    scheduled = scheduled_of(execution)
+    ending["nominal_ms"] = execution.nominal_ms if scheduled is None else scheduled.time_ms
     step = store.workflows.steps_by_job.get(job.id)
     if step is not None:
         ending["workflow_id"] = f"{ID_PREFIX}{step[0].workflow.id}"

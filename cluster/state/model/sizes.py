@@ -167,6 +167,9 @@ def settings_bytes(retry: RetryPolicy, options: Options) -> int:
         size += _DEADLINE if options.deadline_ms else 0
         size += _uses_bytes(options.limits) + string_bytes(options.pin) + len(options.app)
         size += 0 if options.batch is None else _STRUCT + string_bytes(options.batch.key)
+        scheduled = options.scheduled
+        if scheduled is not None:
+            size += _STRUCT + string_bytes(scheduled.time_zone)
         put = options.put
         if put is not None:
             texts = (put.home, put.declared_in, put.name, put.app_queue, *put.given)

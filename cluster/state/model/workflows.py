@@ -22,6 +22,7 @@ from timeball.cluster.state.model.sizes import (
     new_job_bytes,
     string_bytes,
 )
+from timeball.cluster.state.schema.definitions import Scheduled
 from timeball.cluster.state.schema.workflows import StepDefinition, StepEnd
 
 WAITING: Final = 0
@@ -207,9 +208,10 @@ class Workflow:
         self.schedule_queue = ""
         """For a scheduled run, the queue of the recurring job. It is one of `queues`."""
         self.time_zone: str | None = None
-        """If a run of a schedule started it, the schedule's zone or ""; otherwise None."""
+        """This and the next two are the parts of `scheduled`. It is None without that."""
         self.previous_success_ms: int | None = None
-        """That of the run, which may leave memory before the steps do."""
+        self.scheduled_ms = 0
+        """0 if it is the nominal time in `started_by`."""
         # A large workflow is removed over several entries, so that none of them stalls the node.
         self.dropping = False
         """Retention is removing it, so it no longer exists for requests."""
@@ -234,6 +236,14 @@ class Workflow:
     def step_count(self) -> int:
         """The number of steps, including added ones."""
         return sum(self.counts)
+
+    @property
+    def scheduled(self) -> Scheduled | None:
+        """That of the execution that started it, which may leave memory before the steps do."""
+        if self.started_by is None or self.time_zone is None:
+            return None
+        time_ms = self.scheduled_ms or self.started_by[1]
+        return Scheduled(time_ms, self.time_zone, self.previous_success_ms)
 
     def set_schedule_queue(self, queue: str) -> None:
         """Before steps are added, name the recurring job's queue; "" if there is no such job."""
@@ -283,6 +293,7 @@ class Workflow:
         twin.scope = self.scope
         twin.time_zone = self.time_zone
         twin.previous_success_ms = self.previous_success_ms
+        twin.scheduled_ms = self.scheduled_ms
         twin.agenda = self.agenda.copy()
         twin.counts = self.counts.copy()
         twin.queues = self.queues.copy()

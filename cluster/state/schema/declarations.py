@@ -2,7 +2,7 @@
 
 import msgspec
 
-from timeball.cluster.state.schema.bounds import MAX_QUEUE_CHARS, MAX_REASON_CHARS
+from timeball.cluster.state.schema.bounds import MAX_DURATION_MS, MAX_QUEUE_CHARS, MAX_REASON_CHARS
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, LIMITS, QueueSettings
 from timeball.cluster.state.schema.task_schedules import MAX_FORMER_QUEUES, Lineage
 
@@ -127,8 +127,18 @@ class QueueDeclaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return tuple(name for name in LIMITS if name in self.overrides or name in differing)
 
 
+class _DeclaredOptions(msgspec.Struct, frozen=True):
+    timeout_ms: int | None = None
+
+
+class _TaskDefinition(msgspec.Struct, frozen=True):
+    """The only part of the API's `TaskDefinition` that the state reads."""
+
+    options: _DeclaredOptions = _DeclaredOptions()
+
+
 class TaskDeclaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A task as the code in effect declares it. Only the API reads the encoded `definition`."""
+    """A task as the code in effect declares it. `definition` is the API's, as MessagePack."""
 
     name: str
     queue: str
@@ -144,6 +154,14 @@ class TaskDeclaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Return the fields as snapshots store them: without `lineage`, if there is none."""
         fields = msgspec.structs.astuple(self)
         return fields[:-1] if self.lineage is None else fields
+
+    def timeout_ms(self) -> int:
+        """Return the timeout that the task gives its jobs (0: none)."""
+        try:
+            options = msgspec.msgpack.decode(self.definition, type=_TaskDefinition).options
+        except ValueError, RecursionError:  # a rule calls this, and must not raise
+            return 0
+        return min(options.timeout_ms or 0, MAX_DURATION_MS)
 
     def is_valid(self) -> bool:
         return (

@@ -65,6 +65,12 @@ def is_valid_options(options: Options) -> bool:
         return False
     if options.put is not None and not options.put.is_valid():
         return False
+    scheduled = options.scheduled
+    if scheduled is not None and not (
+        0 <= scheduled.time_ms <= bounds.MAX_TIME_MS
+        and 0 <= (scheduled.previous_success_ms or 0) <= bounds.MAX_TIME_MS
+    ):
+        return False
     debounce = options.debounce
     if debounce is not None and not _is_valid_debounce(debounce, options):
         return False

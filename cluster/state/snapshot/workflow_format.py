@@ -58,6 +58,7 @@ class WorkflowRecord(_Tagged, frozen=True, tag=4):
     scope: tuple[str, ...] = ()
     time_zone: str | None = None  # feature level 18, like the next
     previous_success_ms: int | None = None
+    scheduled_ms: int = 0  # feature level 24
 
 
 class SubgraphRecord(_Tagged, frozen=True, tag=5):

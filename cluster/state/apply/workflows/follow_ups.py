@@ -19,8 +19,8 @@ from timeball.cluster.state.apply.workflows.lifecycle import add_subgraph, note_
 from timeball.cluster.state.indexes.idempotency_keys import KeyName, short_fingerprint
 from timeball.cluster.state.indexes.workflows import step_event
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.previous_success import previous_success_of
 from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.scheduled_times import scheduled_of
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES, Usage, add_usage, new_job_bytes
 from timeball.cluster.state.model.workflows import Graph, Subgraph
 from timeball.cluster.state.schema import feature_levels, workflows
@@ -71,7 +71,7 @@ def succeed_with_follow_ups(
         add_subgraph(store, subgraph.workflow, graph, subgraph, place)
         kind = EventKind.WORKFLOW_STEPS_ADDED
         step_event(store.events, kind, subgraph, place, success.job, success.nominal_ms)
-    previous_ms = previous_success_of(execution)  # it is dropped with the success
+    scheduled = scheduled_of(execution)  # the success may drop a part of it
     # The added steps may have taken the room since the check, and the success must not fail now. It
     # precedes the jobs, because it frees a key that one of them may take.
     verdict = leases.succeed_one(store, success, has_room=True)
@@ -82,7 +82,7 @@ def succeed_with_follow_ups(
             jobs.create_accepted(store, new)
     if graph is not None and step is None:
         workflow = start_workflow(store, graph, "", (success.job, success.nominal_ms))
-        note_run(store, workflow, execution, previous_ms)
+        note_run(store, workflow, scheduled)
     return verdict
 
 

@@ -31,9 +31,7 @@ from timeball.cluster.state.indexes.idempotency_keys import (
 from timeball.cluster.state.indexes.memory import WARNING_PCT
 from timeball.cluster.state.indexes.workflows import EndedWorkflows, workflow_event
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES, Usage
-from timeball.cluster.state.model.timetables import time_zone_of
 from timeball.cluster.state.model.workflows import (
     CANCEL,
     CANCEL_FORCED,
@@ -49,6 +47,7 @@ from timeball.cluster.state.model.workflows import (
 )
 from timeball.cluster.state.schema import bounds, feature_levels, workflows
 from timeball.cluster.state.schema.api_keys import Scope, in_scope
+from timeball.cluster.state.schema.definitions import Scheduled
 from timeball.cluster.state.schema.operations import CancelWorkflow, CreateWorkflow, RetryWorkflow
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.state.schema.workflows import StepDefinition, WorkflowResult
@@ -175,12 +174,14 @@ def start_workflow(
     return workflow
 
 
-def note_run(store: Store, workflow: Workflow, starter: Execution, previous_ms: int | None) -> None:
-    """Let the steps of a new workflow know the run of a schedule that started it, if one did."""
-    if starter.job.recurrence is not None and store.level >= feature_levels.PREVIOUS_SUCCESS:
-        # These are copied, because the run may leave memory before the steps do.
-        workflow.time_zone = time_zone_of(starter)
-        workflow.previous_success_ms = previous_ms
+def note_run(store: Store, workflow: Workflow, scheduled: Scheduled | None) -> None:
+    """Give a new workflow the time of the execution that started it, if that has one."""
+    if scheduled is not None and store.level >= feature_levels.PREVIOUS_SUCCESS:
+        assert workflow.started_by is not None
+        workflow.time_zone = scheduled.time_zone
+        workflow.previous_success_ms = scheduled.previous_success_ms
+        if scheduled.time_ms != workflow.started_by[1]:
+            workflow.scheduled_ms = scheduled.time_ms
 
 
 def add_subgraph(

@@ -21,8 +21,8 @@ from timeball.cluster.state.model import workflows as step_states
 from timeball.cluster.state.model.attempts import Attempt
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
-from timeball.cluster.state.model.previous_success import previous_success_of
 from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.scheduled_times import scheduled_of
 from timeball.cluster.state.model.timetables import waits
 from timeball.cluster.state.model.workflows import (
     CANCEL_REQUESTED,
@@ -75,7 +75,7 @@ def _start_run(store: Store, job_id: int, nominal_ms: int) -> bool:
     _lease_to_workflow(store, execution, workflow)
     # This follows the lease, because that determines the run's previous success.
     if workflow is not None and result.status is ChangeStatus.CREATED:
-        lifecycle.note_run(store, workflow, execution, previous_success_of(execution))
+        lifecycle.note_run(store, workflow, scheduled_of(execution))
     # A refusal fails an attempt, so the job's retry policy decides when to try again.
     if workflow is None or result.status in NO_ROOM:
         _fail(store, execution, REFUSED, _why_refused(result), final=False)

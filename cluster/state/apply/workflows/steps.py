@@ -12,11 +12,13 @@ from timeball.cluster.state.apply.durable import overdue
 from timeball.cluster.state.apply.durable.endings import child_of
 from timeball.cluster.state.apply.durable.tables import table_of
 from timeball.cluster.state.apply.jobs import cancel_job, create_accepted
+from timeball.cluster.state.apply.longer_timeouts import next_step_timeout_ms
 from timeball.cluster.state.apply.retention import RETENTION, delete_dead
 from timeball.cluster.state.indexes.workflows import step_event
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import OUT_OF_TIME
 from timeball.cluster.state.model.records import RUN_OVERDUE, Execution, ExecutionState, JobState
+from timeball.cluster.state.model.scheduled_times import with_scheduled
 from timeball.cluster.state.model.workflows import (
     ACTIVE,
     CANCEL_FORCED,
@@ -42,8 +44,11 @@ _ON_FAILURE: Final[int] = workflows.ON_FAILURE
 _RELEASED: Final = EventKind.WORKFLOW_STEP_RELEASED
 
 
-def decide(store: Store, subgraph: Subgraph, place: int) -> None:
-    """Run, skip or cancel a waiting step whose parents have all ended."""
+def decide(store: Store, subgraph: Subgraph, place: int, former: StepEnd | None = None) -> None:
+    """Run, skip or cancel a waiting step whose parents have all ended.
+
+    `former` is how the step had ended, if a retry has just reset it.
+    """
     assert subgraph.states[place] == WAITING
     steps = subgraph.graph.steps
     # The cause is a parent's position plus 1: positive if it failed, negative if it was skipped.
@@ -62,7 +67,7 @@ def decide(store: Store, subgraph: Subgraph, place: int) -> None:
         # It counts as failed, so that the failure reaches its descendants and a retry reopens it.
         _end_unrun(store, subgraph, place, SKIPPED, reason, failed=True)
     else:
-        _release(store, subgraph, place)
+        _release(store, subgraph, place, former)
 
 
 def _is_cancelled(subgraph: Subgraph, when: int) -> bool:
@@ -80,7 +85,7 @@ def _end_unrun(
     reactions.step_ended(store, subgraph, place, reason)
 
 
-def _release(store: Store, subgraph: Subgraph, place: int) -> None:
+def _release(store: Store, subgraph: Subgraph, place: int, former: StepEnd | None) -> None:
     index = store.workflows
     holder = _dead_holder(store, subgraph, place)
     execution = _replayed(store, subgraph, place) if subgraph.jobs[place] else None
@@ -88,6 +93,10 @@ def _release(store: Store, subgraph: Subgraph, place: int) -> None:
         new = subgraph.graph.steps[place].job
         if 0 < new.first_ms <= store.log_time_ms:  # its expiry counts from now, not from then
             new = replace(new, first_ms=0)
+        if former is not None and store.level >= feature_levels.LONGER_TIMEOUTS:
+            timeout_ms = next_step_timeout_ms(store.declarations.tasks, new, former)
+            new = replace(new, timeout_ms=timeout_ms)
+        new = with_scheduled(new, subgraph.workflow.scheduled, store.level)
         execution = create_accepted(store, new)
         if holder is not None and execution.state is ExecutionState.SCHEDULED:
             table_of(store, execution)
@@ -211,11 +220,12 @@ def reset_step(store: Store, subgraph: Subgraph, place: int, unmet: int) -> None
             break
     subgraph.unmet[place] = unmet
     subgraph.causes[place] = cause
+    former = subgraph.ends[place]
     store.workflows.set_step(subgraph, place, WAITING, None)
     if unmet:  # its input will be new, so it will be a new job
         _unlink(store, subgraph, place, WORKFLOW_RETRIED)
     else:
-        decide(store, subgraph, place)
+        decide(store, subgraph, place, former)
 
 
 def drop_step(store: Store, subgraph: Subgraph, place: int) -> None:

@@ -131,6 +131,8 @@ function summary(execution, job, run) {
     ["Started by", origin !== "timetable" && origin],
     ["Reason", words(execution.reason)],
     ["Attempts", attemptSummary(execution)],
+    ["Run for", runTime(execution.scheduled_at, execution.time_zone)],
+    ["Previous success", runTime(execution.previous_success_at, execution.time_zone)],
     [job?.debounce ? "First submitted" : "Scheduled for", timestamp(execution.nominal_at)],
     ["Debounce", job?.debounce?.delay_ms && duration(job.debounce.delay_ms)],
     ["Debounce key", job?.debounce?.key],
@@ -150,6 +152,21 @@ function summary(execution, job, run) {
     ["Requires", tags(job?.requires)],
     ["Tags", tags((run ?? job)?.tags)],
   ]);
+}
+
+/**
+ * In the schedule's zone, where it may be another day than in the chosen zone.
+ * @param {string | null | undefined} at
+ * @param {string | null | undefined} timeZone
+ */
+function runTime(at, timeZone) {
+  if (!at || !timeZone) return timestamp(at);
+  try {
+    // Swedish writes times as the other pages do: 2030-01-31 09:00:00.
+    return `${new Date(at).toLocaleString("sv-SE", { timeZone })} ${timeZone}`;
+  } catch {
+    return timestamp(at); // this browser lacks the zone
+  }
 }
 
 /**
