@@ -44,6 +44,7 @@ from timeball.cluster.state.schema.definitions import (
     Options,
     Reaction,
     RetryPolicy,
+    Scheduled,
     StoredWorkflow,
     Timetable,
     Window,
@@ -772,6 +773,24 @@ class Recorder:
         append(Fail([Failure(step.job.id, step.nominal_ms, step.token, "E", non_retryable=True)]))
         assert self.machine.queues["reactions"].scheduled == 3
 
+    def record_longer_timeouts(self) -> None:
+        """Append the replay of a run's copy that has timed out, after its task has got longer."""
+
+        def append(*chosen: AnyOperation) -> None:
+            self.apply(self.entries[-1][0] + 1, list(chosen))
+
+        append(SetBudget(Budget()), Lead("a", ClusterSettings()))
+        options = Options(task="slow", scheduled=Scheduled(2_000, "Europe/Berlin", 1_000))
+        job = NewJob("slow", b"\xc0", retry=RetryPolicy(1), timeout_ms=10, options=options)
+        definition = msgspec.msgpack.encode({"options": {"timeout_ms": 60_000}})
+        task = TaskDeclaration("slow", "slow", "", "1", definition)
+        append(CreateJobs("", [job]), operations.DeclareTask(task, "slow", ""))
+        (copy,) = self.machine.list_executions(queue="slow", limit=1).items
+        name = copy.job.id, copy.nominal_ms
+        append(Claim("w0", "", 5_000, [name]))
+        append(operations.Expire([(*name, copy.token, True)]), operations.Replay([(*name, 0)]))
+        assert copy.job.timeout_ms == 60_000
+
     def record_kept_arguments(self) -> None:
         """Append a run of a schedule that ends with a checkpoint. Retention must not follow it."""
 
@@ -1466,6 +1485,7 @@ def main() -> None:
     recorder.record_audit_log(60)
     recorder.record_reactions()
     recorder.record_parking()
+    recorder.record_longer_timeouts()
     recorder.record_kept_arguments()
     recorder.record_rounds()
     recorder.record_erasures()
