@@ -92,7 +92,7 @@ class Backlog:
         sender.order = self._in_turns(unsent)
         rows = self._count(unsent)
         age_ms = round((time.monotonic() - began_s) * 1_000)
-        # A node of release 0.24 refuses it. No failure of a report may hold up the rows.
+        # No failure of a report may hold up the rows.
         with suppress(TimeballError):
             report = OutboxReport(self._outbox, self._relay, age_ms, rows)
             run_sync(sender.client.stepped._report_outbox_rows(report))

@@ -35,8 +35,8 @@ Answer = Piece | StatisticsPage
 class _Request(msgspec.Struct, frozen=True, tag="request"):
     number: int
     question: Question
-    accepts_parts: bool = False
-    """False from release 0.24."""
+    accepts_parts: bool = True
+    """Always true. A node of 0.25 sends no parts without it."""
 
 
 class _Response(msgspec.Struct, frozen=True, tag="response"):
@@ -112,7 +112,7 @@ class Peers:
         future: asyncio.Future[Answer | None] = loop.create_future()
         self._waiting[key] = awaited = _Awaited(future, heard_at=loop.time())
         try:
-            self._send(peer, encode(_Request(self._number, question, accepts_parts=True)))
+            self._send(peer, encode(_Request(self._number, question)))
             # Nothing signals a disconnect, so this polls, and gives up long before the timeout.
             while not future.done() and self.known().get(peer):
                 if loop.time() - awaited.heard_at >= timeout_s:
@@ -172,7 +172,7 @@ class Peers:
         except ArchiveUnavailable:
             answer = None
         response = encode(_Response(request.number, answer))
-        if request.accepts_parts and len(response) > MIN_PART_BYTES:
+        if len(response) > MIN_PART_BYTES:
             with suppress(TimeoutError):  # the asker has given up, or will ask again
                 await self._send_in_parts(peer, request.number, response)
         else:

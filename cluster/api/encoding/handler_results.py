@@ -178,16 +178,6 @@ def asks_for_sensitive(request: Request) -> bool:
     return _preferred(request.headers.get("prefer", ""), "sensitive") == "shown"
 
 
-def implies_sensitive(request: Request) -> bool:
-    """Return whether the request is how release 0.24 asks for them: by stating no preference.
-
-    Its client would take a mask for the value. A follower forwards a read only to reveal them.
-    """
-    headers = request.headers
-    is_ours = headers.get("user-agent") == "timeball-python" or HOPS.lower() in headers
-    return is_ours and not _preferred(headers.get("prefer", ""), "sensitive")
-
-
 class ClaimPreferences:
     """What a worker asks for in a claim; see `ClaimRequest`."""
 

@@ -146,7 +146,7 @@ class Introduction(msgspec.Struct, frozen=True, array_like=True, tag=12):
     standing: MemberStatus
     founders: dict[str, int]
     answers_clock_probes: bool = False
-    """Always true. Release 0.24 sends no probe without it."""
+    """Always true, and unread. It keeps the positions of the later fields."""
     accepts_asides: bool = False
     """False from a node without an archive."""
     state_capacity: int = 0

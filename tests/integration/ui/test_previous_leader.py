@@ -2,7 +2,6 @@
 
 import pytest
 import pytest_asyncio
-from playwright.async_api import expect
 
 from compatibility.digests.processes import PREVIOUS, extract
 from compatibility.upgrades.fleet import NEW, MixedCluster
@@ -60,15 +59,3 @@ async def test_pause_does_not_replace_that_of_a_colleague(tab, scene):
     await tab.click("Pause")
     await tab.shows("Reason: was none, is now incident")
     assert (await pause_of(scene, job))["reason"] == "incident"
-
-
-async def test_what_the_leader_lacks_is_refused_with_the_remedy(tab, scene):
-    await tab.go(f"schedules/{await scene.schedule()}")
-    await tab.click("Edit arguments")
-    dialog = tab.page.get_by_role("dialog")
-    await dialog.get_by_label("Arguments", exact=True).fill('{"size": 2}')
-    await tab.click("Save")
-    await expect(dialog).to_contain_text("finish the upgrade")
-    await tab.go(f"tenants?tenant={scene.name}")
-    await tab.click(f"Pause tenant {scene.name}")
-    await expect(tab.page.locator(".toasts")).to_contain_text("finish the upgrade")

@@ -13,7 +13,7 @@ from timeball.client.errors import PermissionDenied
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import Endpoints, Reply
-from timeball.cluster.api.encoding.handler_results import asks_for_sensitive, implies_sensitive
+from timeball.cluster.api.encoding.handler_results import asks_for_sensitive
 from timeball.cluster.api.encoding.masking import value_masker, without_repeats
 from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.api.endpoints.audit import record_reveal
@@ -60,7 +60,7 @@ async def get_delivery(call: ApiCall) -> messages.Delivery:
     state = call.services.state
     form = call.request.response_format
     job = execution.job
-    masked = not (asks_for_sensitive(call.request) or implies_sensitive(call.request))
+    masked = not asks_for_sensitive(call.request)
     durable = None
     if execution.table is not None:
         # Other views hide such a checkpoint's outcome, but a replay without it would go wrong.

@@ -13,7 +13,7 @@ const TIMEOUT_MS = 10_000;
 const WRITE_ATTEMPTS = 5;
 const RETRY_MS = 600;
 const REQUEST_ID = "Timeball-Request-Id";
-export const OLD_LEADER = "The leader's release cannot do this yet: finish the upgrade first.";
+const OLD_LEADER = "The leader's release cannot do this yet: finish the upgrade first.";
 
 /** Whether the latest request reached the node. */
 export const reachable = new Store(true);
@@ -93,7 +93,7 @@ async function request(target, options, parse = parseJson) {
   const session = endedSessions.value;
   // A browser would remove such a segment, and so call another endpoint.
   if (/\/\.\.?(\/|\?|$)/.test(target)) throw new ApiError(400, "a name cannot be only dots");
-  // No page shows a sensitive argument. A node of release 0.24 masks them only on request.
+  // No page shows a sensitive argument. A leader of 0.25 masks a forwarded read only on request.
   const masking = { Prefer: "sensitive=masked" };
   const headers = { ...headersFor("application/json", key), ...masking, ...options.headers };
   let response;
@@ -244,18 +244,6 @@ export async function send(method, target, body = {}, conditions = {}) {
       throw new Error("An earlier attempt took effect, with the values that the form had then.");
     throw error;
   }
-}
-
-/**
- * Whether a leader of the previous release has refused a field or header that the page has added.
- * @param {unknown} error
- * @param {string[]} names
- */
-export function isUnknownToLeader(error, names) {
-  const errors = (error instanceof ApiError && error.problem?.errors) || [];
-  return errors.some(
-    ({ field, detail }) => names.includes(field) && /^unknown field|not support/.test(detail),
-  );
 }
 
 /**

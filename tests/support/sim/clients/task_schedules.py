@@ -89,9 +89,8 @@ class ScheduleUsers:
         task, jobs = self._tasks[0], dict[str, str]()
         while len(jobs) < len(USERS) and self._around.true_ms() < self._around.ends_ms:
             with contextlib.suppress(*TEMPORARY):
-                described = schedule_lookups.of_task(task, user := USERS[len(jobs)])
-                if (await schedule_lookups.find(self._client, described)).follows_tasks:
-                    jobs[user] = (await self._put(task, user)).job_id
+                user = USERS[len(jobs)]
+                jobs[user] = (await self._put(task, user)).job_id
             await asyncio.sleep(0.2)
         if len(jobs) < len(USERS):
             await self._delete_all(task)

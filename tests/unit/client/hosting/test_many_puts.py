@@ -70,7 +70,7 @@ async def test_one_put_is_one_request_and_many_take_one_for_each_batch(monkeypat
         assert await remind.aput_schedules([]) == []
 
 
-@pytest.mark.parametrize("intercept", [None, without_route], ids=["node", "previous release"])
+@pytest.mark.parametrize("intercept", [None, without_route], ids=["node", "proxy"])
 @virtual
 async def test_puts_agree_with_a_model_also_if_some_are_refused(intercept):
     client, _ = await start(intercept)

@@ -47,8 +47,7 @@ def test_an_upgraded_customer_has_a_new_rate_and_the_same_concurrency(load):
     with SyncVirtualCluster(tasks=tasks.app) as cluster:
         cluster.advance()  # the worker declares the limit
         plans.upgrade("acme")
-        name = "account" if hasattr(tasks, "account") else "tenant"  # the manual of 0.24
-        acme = cluster.client().limit(name, key="acme")
+        acme = cluster.client().limit("account", key="acme")
     assert (acme.rate_limit.executions, acme.max_concurrency) == (1_000, 5)
 
 

@@ -2,12 +2,10 @@
 
 import asyncio
 
-import msgspec
 import pytest
 
 from support.archive.nodes import ArchiveNodes
 from support.raft_harness import virtual
-from timeball.cluster.archive import commands, peers
 
 MEGABIT = 125_000
 
@@ -72,24 +70,3 @@ async def test_statistics_of_many_queues_cross_a_slow_link(tmp_path):
         await start_copy(cluster, copier, other, bytes_per_s=MEGABIT / 4)
         await write_until_copied(cluster, copier)
         assert await cluster.total(copier) == await cluster.total(leader)
-
-
-class EarlierRequest(msgspec.Struct, frozen=True, tag="request"):
-    """The request of release 0.24, which knows no parts."""
-
-    number: int
-    question: commands.Export
-
-
-@virtual
-async def test_node_of_the_previous_release_gets_its_piece_whole(tmp_path):
-    async with ArchiveNodes(tmp_path, "abc") as cluster:
-        await cluster.run(100, noise=1_000)
-        await cluster.complete()
-        received = []
-        cluster["b"].engine.on_aside = lambda _peer, data: received.append(data)
-        request = EarlierRequest(1, commands.Export(0, 2**62))
-        cluster["b"].consensus.send_aside("a", msgspec.msgpack.encode(request))
-        await asyncio.sleep(1)
-        (data,) = received
-        assert len(msgspec.msgpack.decode(data, type=peers._Response).answer.rows) > 100_000

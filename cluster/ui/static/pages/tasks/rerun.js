@@ -2,15 +2,7 @@
 
 import { caveat, formDialog } from "../../components/actions.js";
 import { jsonField } from "../../components/forms.js";
-import {
-  getCurrent,
-  getVerbatim,
-  ifMatch,
-  isUnknownToLeader,
-  OLD_LEADER,
-  path,
-  send,
-} from "../../lib/api.js";
+import { getCurrent, getVerbatim, ifMatch, path, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { isObject, LARGE_CHARACTERS, parseVerbatim, toJson } from "../../lib/json.js";
 import { href, navigate } from "../../lib/router.js";
@@ -134,11 +126,7 @@ export async function argumentsDialog(id) {
   /** @param {Record<string, string>} values */
   async function submit(values) {
     /** @type {Api.JobChanged} */
-    const { status } = await send("PATCH", target, request(values), ifMatch(job.version)).catch(
-      (error) => {
-        throw isUnknownToLeader(error, ["args", "remove"]) ? new Error(OLD_LEADER) : error;
-      },
-    );
+    const { status } = await send("PATCH", target, request(values), ifMatch(job.version));
     if (status === "unchanged") return caveat("Nothing was changed.");
     return `Saved the arguments of ${nameOf(job)}.`;
   }

@@ -58,18 +58,12 @@ async def test_schedule_of_a_task_has_its_values_except_for_the_role_read():
 
 @pytest.mark.parametrize("sign", [{"user_agent": "timeball-python"}, {"timeball_hops": "1"}])
 @virtual
-async def test_previous_release_asks_by_stating_no_preference(sign):
-    """Its client and its follower would take a mask for the value."""
+async def test_no_other_header_reveals_the_arguments(sign):
     nodes = await AuthNodes().start()
     job = await nodes.admin("POST", "/v1/jobs", {"payload": CALL})
-    path = f"/v1/jobs/{job['job_id']}"
-    assert CARD in repr(await nodes.admin("GET", path, **sign))
-    assert CARD not in repr(await nodes.admin("GET", path, prefer="sensitive=masked", **sign))
-    reader = await nodes.create_key("prometheus", "read")
-    assert (await nodes.ask(reader, "GET", path, **sign)).body["payload"]["args"]["card"] == "***"
-    # A dry replay must not run on masks.
-    delivery = f"/v1/executions/{job['execution_id']}/delivery"
-    assert (await nodes.ask(reader, "GET", delivery, **sign)).status == 403
+    for path in (f"/v1/jobs/{job['job_id']}", f"/v1/executions/{job['execution_id']}/delivery"):
+        assert CARD not in repr(await nodes.admin("GET", path, **sign))
+        assert CARD in repr(await nodes.admin("GET", path, prefer="sensitive=shown", **sign))
 
 
 @virtual
