@@ -54,16 +54,23 @@ TOGETHER := --no-print-directory --keep-going --jobs=3
 SEEDS ?= 200
 FIRST ?= 0
 
-.PHONY: demo bench figures wheel core core-0 core-1 test check static test-virtual test-realtime \
-	release-check test-interpreted test-long test-compiled test-sqlalchemy test-python-flags test-upgrade test-stalls test-lowest test-macos test-windows test-hosts \
+.PHONY: help demo bench figures wheel core core-0 core-1 test check static test-virtual test-realtime \
+	release-check test-interpreted test-long test-compiled test-python-flags test-upgrade test-stalls test-macos test-windows test-hosts \
 	lint types types-python types-systems types-ui layers docs \
 	format format-ui fuzz simulate chaos chaos-haproxy timetables mutants model cost record-cost setup chromium spin valgrind \
 	cost-of-tenants system-packages programs node_modules screenshot record-release pins clean
 
+# The first target is the default. It prints the lines of this file that begin with two hashes.
+help:
+	@awk -F ': ' '/^## / { printf "  make %-15s %s\n", substr($$1, 4), $$2 }' Makefile
+	@echo "docs/internals/testing.md describes the other targets."
+
+## demo: shows a busy cluster that loses its leader and its workers
 demo: $(SERVER) $(EVERYDAY_CORE)
 	$(BIN)/timeball demo
 
-# The headline: fire lag at 10,000 jobs a second. BENCH adds options, such as `--client library`.
+## bench: measures the fire lag at 10,000 jobs a second
+# BENCH adds options, such as `--client library`.
 # The nodes write under build/, because /tmp may be in memory, where a sync costs nothing.
 bench: $(BENCH_TOOLS)
 	@core=$(or $(TIMEBALL_COMPILE),$$($(BIN)/python bench/harness/compiler.py && echo 1 || echo 0)); \
@@ -93,10 +100,11 @@ else
 	cp build/wheel/*.whl dist
 endif
 
-# Compiles the core in this checkout, so that .venv/bin/timeball runs it.
+## core: compiles the core in this checkout, so that .venv/bin/timeball runs it
 core: core-1
 
-# The quick tests, or all that TESTS names. tests/support/selection.py has the tier of each test.
+## test: runs the quick tests, or all that TESTS names, as in TESTS=tests/raft
+# tests/support/selection.py has the tier of each test.
 ifdef TESTS
 # Only tests beyond the quick ones may need the extra `dev`. Some of its packages are only for Linux.
 test: $(TEST_TOOLS) $(EVERYDAY_CORE)
@@ -108,11 +116,12 @@ else
 test: $(TEST_TOOLS) $(EVERYDAY_CORE)
 	@$(PYTEST) $(PARALLEL) --tier quick; status=$$?; \
 	echo; echo "These were the quick tests. Left out:"; \
-	echo "  lint, types, docs, slower tests, agents, the simulator, real workers, a browser:  .ci/run"; \
-	echo "  the longest tests, the compiled core, mutants, chaos, upgrades, other Pythons:    make release-check"; \
+	echo "  lint, types, docs, most other tests, the simulator, real workers, a browser:     .ci/run"; \
+	echo "  the longest tests, the compiled core, mutants, chaos, upgrades, other systems:   make release-check"; \
 	exit $$status
 endif
 
+## check: runs .ci/run, which must pass before a change lands
 check:
 	.ci/run
 
@@ -127,7 +136,8 @@ test-virtual: $(TOOLS) $(NODE_TOOLS) $(EVERYDAY_CORE)
 test-realtime: $(TOOLS) $(NODE_TOOLS) chromium $(EVERYDAY_CORE)
 	$(PYTEST) $(BY_FILE) 3 --above quick --tier ci --phase realtime
 
-# Runs the parts that have not passed on this commit, or on any from SINCE on.
+## release-check: runs the longest tests, mutants, chaos and upgrades
+# It runs the parts that have not passed on this commit, or on any from SINCE on.
 release-check:
 	"$(PYTHON)" tests/project/release_check.py $(if $(SINCE),--since $(SINCE))
 
@@ -155,6 +165,7 @@ fuzz: $(TOOLS) $(FAST_CORE)
 	$(PYTEST) $(PARALLEL) -m hypothesis --hypothesis-profile=random \
 		--ignore=tests/integration
 
+## setup: installs what all tests need
 setup: $(TOOLS) $(NODE_TOOLS) programs
 
 # One program, or all that the system lacks. Only these targets need root or sudo.
@@ -168,24 +179,6 @@ system-packages:
 # After the system's packages, because one apt-get may clean up the downloads of another.
 programs: | $(BIN)/python system-packages
 	$(BIN)/python tests/support/programs.py
-
-# CI's tests in virtual time, against the lowest version of each dependency that pyproject.toml allows.
-test-lowest: core-0
-	rm -rf build/lowest
-	"$(PYTHON)" -m venv build/lowest
-	"$(PYTHON)" tests/project/lowest_versions.py > build/lowest/constraints.txt
-	TIMEBALL_COMPILE=0 build/lowest/bin/python $(INSTALL) --constraint build/lowest/constraints.txt --editable '.[dev]'
-	TIMEBALL_COMPILE=0 build/lowest/bin/python -m pytest $(PARALLEL) --tier ci --phase virtual
-
-# The tests of the SQLAlchemy adapters on the previous SQLAlchemy. .venv has the pinned one.
-SQLALCHEMY_TESTS := tests/unit/client/outbox tests/unit/client/testing/test_flask_rows.py \
-	$(addprefix tests/integration/,sqlalchemy_apps outbox/test_outbox_adapters.py \
-	transactions/test_transaction_libraries.py)
-test-sqlalchemy: $(TOOLS) core-0
-	$(BIN)/python -m venv --clear --without-pip build/sqlalchemy
-	$(call install_fast,build/sqlalchemy/bin/python,--editable '.[dev]')
-	$(BIN)/python -m pip --python build/sqlalchemy/bin/python install --quiet 'sqlalchemy==2.0.59'
-	build/sqlalchemy/bin/python -m pytest $(PARALLEL) $(SQLALCHEMY_TESTS)
 
 # The manual's samples and the examples, under two settings of Python that change what programs do.
 SAMPLE_TESTS := tests/project/test_samples.py tests/unit/client/agents/test_agents_guide.py \
@@ -225,6 +218,7 @@ build/macos/.installed: pyproject.toml constraints.txt | $(TOOLS)
 		&& echo 'import emulate_macos' > emulate_macos.pth
 	touch $@
 
+## lint: checks the style of Python and JavaScript
 lint: $(TEST_TOOLS) $(NODE_TOOLS)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
@@ -234,6 +228,7 @@ lint: $(TEST_TOOLS) $(NODE_TOOLS)
 # Checks the packages $(1) as they run on the other systems.
 types_elsewhere = for system in win32 darwin; do \
 	$(BIN)/mypy --platform $$system --cache-dir .mypy_cache/$$system --follow-imports silent $(1) || exit; done
+## types: checks the types of the source, the examples and the web UI
 types: types-python types-systems types-ui
 
 # The examples reuse the cache of the source.
@@ -248,22 +243,26 @@ types-ui: $(TOOLS) $(NODE_TOOLS)
 	$(SCRIPT) tests/ui/api_types.py > build/types/api.d.ts
 	$(NODE_BIN)/tsc
 
+## layers: checks which packages import each other
 layers: $(TOOLS)
 	$(BIN)/lint-imports
 
-# The manual as a site in build/site. A broken link or anchor fails the build.
+## docs: builds the manual in build/site, and fails on a broken link or anchor
 docs: $(TOOLS)
 	PYTHONPATH=docs $(BIN)/python -m sitegen
 	@echo "To read it, run: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/site"
 
+## format: formats Python, and updates the generated tables of the manual
 format: $(TEST_TOOLS)
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 	PYTHONPATH=docs $(BIN)/python -m sitegen.reference_tables
 
+## format-ui: formats the web UI
 format-ui: $(NODE_TOOLS)
 	$(NODE_BIN)/biome check --write
 
+## simulate: runs the simulator with SEEDS seeds
 simulate: $(TOOLS) $(FAST_CORE)
 	$(SCRIPT) tests/simulation/simulate.py --seeds $(SEEDS) --first $(FIRST)
 	$(SCRIPT) tests/simulation/simulate.py --seeds $(SEEDS) --first $(FIRST) --liveness
@@ -401,6 +400,7 @@ build/types/timeball:
 	mkdir -p $@
 	for source in client wheel cluster bench client/toplevel/*.* client/toplevel/_system; do ln -sf ../../../$$source $@/; done
 
+## clean: deletes .venv and everything that was built
 clean:
 	$(REMOVE_COMPILED)
 	rm -rf $(VENV) node_modules build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis

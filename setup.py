@@ -37,10 +37,10 @@ GROUP = "timeball.client.compiled"
 It is in the client's package, because importing that needs none of the server's dependencies.
 """
 COMPILE_REQUIRES = [
-    "httptools>=0.6.3,<1",
-    "msgspec>=0.23,<1",
-    "mypy[mypyc]>=2.4,<3",
-    "mypy-extensions>=1.2",
+    "httptools>=0.9.0,<1",
+    "msgspec>=0.23.0,<1",
+    "mypy[mypyc]>=2.5.0,<3",
+    "mypy-extensions>=1.2.0",
 ]
 
 TYPES = Path("build/types/timeball")

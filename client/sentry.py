@@ -42,6 +42,8 @@ try:
     )
 except ImportError as error:
     raise ImportError("this integration needs Sentry's SDK: pip install sentry-sdk") from error
+if sentry_sdk.VERSION.startswith("2."):  # it is often installed without the extra `sentry`
+    raise ImportError("this integration needs version 3 of Sentry's SDK: pip install -U sentry-sdk")
 
 __all__ = ["TimeballIntegration"]
 
@@ -62,7 +64,7 @@ class TimeballIntegration(Integration):
 
     Args:
         send_arguments: Whether events have the job's arguments and headers, and the local variables
-            of frames. Default: the SDK's `send_default_pii`, which only its version 2 has.
+            of frames.
     """
 
     identifier = "timeball"
@@ -97,11 +99,9 @@ class _MaskingCallback(NamedTuple):
 
 
 def _mask_telemetry(options: dict[str, Any]) -> None:
-    experiments = options.get("_experiments") or {}  # where version 2 first had these callbacks
     for name, fields in _TELEMETRY.items():
-        holder = options if name in options else experiments
-        if not isinstance(holder.get(name), _MaskingCallback):
-            holder[name] = _MaskingCallback(fields, holder.get(name) or experiments.get(name))
+        if not isinstance(options.get(name), _MaskingCallback):
+            options[name] = _MaskingCallback(fields, options.get(name))
 
 
 class _ChildEvent(NamedTuple):
@@ -193,10 +193,7 @@ def _limit_frames(event: Any, *, variables: bool = True) -> None:
     The variables are already text, so an option that filters or renders them removes them all.
     """
     options = sentry_sdk.get_client().options
-    collected = options.get("data_collection") or {
-        "stack_frame_variables": bool(options.get("include_local_variables")),
-        "frame_context_lines": 5 if options.get("include_source_context") else 0,
-    }
+    collected = options["data_collection"]
     keeps_all = collected["stack_frame_variables"] is True and not options.get("custom_repr")
     lines = collected["frame_context_lines"]
     for frame in _frames_of(event):
@@ -211,12 +208,8 @@ def _limit_frames(event: Any, *, variables: bool = True) -> None:
 
 
 def _event_of(error: BaseException) -> tuple[Any, Any]:
-    """Return the event of an error, and its hint. Only version 3 finds the options by itself."""
-    client = sentry_sdk.get_client()
-    arguments = dict[str, Any](mechanism=dict(_MECHANISM))
-    if sentry_sdk.VERSION.startswith("2.") and client.is_active():
-        arguments["client_options"] = client.options
-    return event_from_exception(error, **arguments)
+    """Return the event of an error, and its hint."""
+    return event_from_exception(error, mechanism=dict(_MECHANISM))
 
 
 @contextmanager
@@ -375,11 +368,7 @@ def _mask_fields(masker: Masker, part: dict[str, Any], keys: set[str]) -> None:
 
 
 def _sends_arguments() -> bool:
-    chosen = getattr(_integration(), "send_arguments", None)
-    options = sentry_sdk.get_client().options
-    collected = options.get("data_collection") or {"queues": True}
-    by_default = options.get("send_default_pii") and collected["queues"]
-    return bool(by_default if chosen is None else chosen)
+    return bool(getattr(_integration(), "send_arguments", None))
 
 
 def _task_of(context: ExecutionContext) -> str:

@@ -95,8 +95,6 @@ class _TaskFactory:
     def _create(self, loop: asyncio.AbstractEventLoop, coroutine: Any, options: Any) -> Any:
         if self.previous is not None:
             return self.previous(loop, coroutine, **options)
-        if options.get("eager_start") is None:  # uvloop passes it to versions that lack it
-            options.pop("eager_start", None)
         return asyncio.Task(coroutine, loop=loop, **options)
 
 

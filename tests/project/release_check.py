@@ -16,7 +16,7 @@ from pathlib import Path
 
 PARTS = (
     "test-interpreted",
-    *("check", "test-long", "test-sqlalchemy", "test-python-flags"),
+    *("check", "test-long", "test-python-flags"),
     *("mutants", "model", "test-upgrade"),
     *("test-compiled", "cost", "chaos", "chaos-haproxy", "simulate"),
     *("test-windows", "test-macos", "test-hosts"),

@@ -152,6 +152,14 @@ def pins_in(text: str) -> set[tuple[str, str]]:
     return {(canonicalize_name(name), version) for name, version in pins}
 
 
+def test_each_lower_bound_is_the_tested_version() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    needed = sum(project["optional-dependencies"].values(), project["dependencies"])
+    bounds = [re.sub(r"(\[.*\])?>=([^,;]+).*", r"==\2", x) for x in needed]
+    untested = pins_in("\n".join(bounds)) - pins_in((ROOT / "constraints.txt").read_text())
+    assert {name for name, _ in untested} == {"tzdata"}  # an application may pin its own
+
+
 def test_constraints_pin_every_dependency() -> None:
     options = ("--extra", "dev", "--constraint", "constraints.txt")
     done = run(UV, "pip", "compile", *options, "pyproject.toml", cwd=ROOT)

@@ -1,8 +1,11 @@
 """The documents are accurate: every route, problem, test and link that they name exists."""
 
 import re
+import subprocess
 import tomllib
 from pathlib import Path
+
+import pytest
 
 from sitegen.navigation import INDEXES, navigation
 from support.documents import PROTOCOL
@@ -106,6 +109,14 @@ def test_every_page_that_code_or_a_message_names_exists() -> None:
         for page, anchor in named
         if not (ROOT / page).exists() or anchor not in {"", *anchors(ROOT / page)}
     ] == []
+
+
+@pytest.mark.slow
+def test_plain_make_lists_targets_that_exist() -> None:
+    shown = subprocess.check_output(["make"], cwd=ROOT, text=True)
+    listed = set(re.findall(r"(?m)^  make (\S+) +\w", shown))
+    targets = set(re.findall(r"(?m)^([\w-]+):", (ROOT / "Makefile").read_text("utf-8")))
+    assert {"demo", "format", "test"} <= listed <= targets
 
 
 def test_the_list_of_extras_is_complete() -> None:

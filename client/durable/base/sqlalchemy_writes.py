@@ -126,10 +126,7 @@ def _note_statement(connection: Any, _cursor: Any, sql: str, *_: Any) -> None:
 
 @functools.cache
 def _listen() -> None:
-    """Avoid `after_begin`: a task may import SQLAlchemy late, and listeners there run queries.
-
-    Avoid `do_orm_execute` too: in SQLAlchemy 2.0, it breaks `yield_per` with `selectinload`.
-    """
+    """Avoid `after_begin`: a task may import SQLAlchemy late, and listeners there run queries."""
     from sqlalchemy import Engine, event
     from sqlalchemy.orm import Session
 

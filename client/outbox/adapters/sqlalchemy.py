@@ -1,4 +1,4 @@
-"""The adapter for SQLAlchemy 2: sessions, connections and engines, blocking and async."""
+"""The adapter for SQLAlchemy 2.1: sessions, connections and engines, blocking and async."""
 
 import asyncio
 import itertools

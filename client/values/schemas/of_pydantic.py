@@ -113,8 +113,8 @@ class PydanticSchemas(GenerateJsonSchema):
                 described["additionalProperties"] = values
             keys = self.generate_inner(schema["keys_schema"])
             return with_facts(described, keys=keys != {"type": "string"} and keys)
-        if kind in ("named-tuple", "call"):  # the latter in older versions of Pydantic
-            names = getattr(schema.get("cls") or schema["function"], "_fields", ())
+        if kind == "named-tuple":
+            names = schema["cls"]._fields
             return with_facts(described, attributes={name: at for at, name in enumerate(names)})
         if kind == "model-fields":
             return self._closed(schema, self._with_aliases(schema["fields"], described))

@@ -101,12 +101,6 @@ async def test_committed_write_and_a_later_read_cause_no_failure(session, write)
     )
 
 
-async def test_the_watch_does_not_intercept_queries(session):
-    """In SQLAlchemy 2.0, any such listener makes `yield_per` with `selectinload` raise."""
-    await error_of()
-    assert not session.dispatch.do_orm_execute
-
-
 @pytest.mark.parametrize("is_plain", [False, True])
 @pytest.mark.parametrize("has_committed", [False, True])
 async def test_change_of_an_object_that_was_loaded_earlier_fails(session, has_committed, is_plain):

@@ -26,12 +26,7 @@ CARD = "4242" * 4
 TRACE = "ab" * 16
 ONCE = Retry(max_attempts=1)
 slow = pytest.mark.slow
-IS_SDK_2 = sentry_sdk.VERSION.startswith("2.")
-NO_FRAME_DATA = (
-    {"include_local_variables": False, "include_source_context": False}
-    if IS_SDK_2
-    else {"data_collection": {"stack_frame_variables": False, "frame_context_lines": 0}}
-)
+NO_FRAME_DATA = {"data_collection": {"stack_frame_variables": False, "frame_context_lines": 0}}
 
 
 class Events(Transport):
@@ -169,9 +164,8 @@ async def test_logs_metrics_and_spans_mask_sensitive_values(cluster):
         log.info("charging %s", card)
         sentry_sdk.logger.info("charged {card}", card=card)
         sentry_sdk.metrics.count("charges", 1, attributes={"card": card})
-        start = sentry_sdk.start_transaction if IS_SDK_2 else sentry_sdk.start_span
         sentry_sdk.continue_trace({})
-        with start(name="charge"), sentry_sdk.start_span(name=f"GET /cards/{card}"):
+        with sentry_sdk.start_span(name="charge"), sentry_sdk.start_span(name=f"GET /cards/{card}"):
             pass
 
     def own_callback(item, _hint):
@@ -179,12 +173,12 @@ async def test_logs_metrics_and_spans_mask_sensitive_values(cluster):
         return item
 
     options = {"before_send_log": own_callback, "traces_sample_rate": 1}
-    events = init(options | ({"enable_logs": True} if IS_SDK_2 else {}))
+    events = init(options)
     await run(cluster.client(), charge, CARD)
     sentry_sdk.flush()
     assert CARD not in str(events.items)
     masked = {kind for kind, text in events.items if "***" in text}
-    assert masked == {"log", "trace_metric", "transaction" if IS_SDK_2 else "span"}
+    assert masked == {"log", "trace_metric", "span"}
     assert {"charging ***", "charged ***"} <= set(seen)
 
 
