@@ -372,6 +372,17 @@ class FairQueue[T: Hashable]:
         """Return the earliest due time in one of the groups that `by_needs` has returned."""
         return self._needs[requires][task].by_due.first().due_ms
 
+    def oldest_due_in(
+        self, needs: tuple[SortedTags, str], key: str, is_keyless: bool, priority: int
+    ) -> int | None:
+        """Return the earliest due time of the items that were pushed with these arguments."""
+        by_task = self._needs.get(needs[0])
+        found = None if by_task is None else by_task.get(needs[1])
+        level = 2 * priority if is_keyless else 2 * priority + 1
+        shelf = None if found is None else found.shelves.get(level)
+        partition = None if shelf is None else shelf.holders.get(key)
+        return None if partition is None else partition.first().due_ms
+
     def oldest_items(self) -> list[T]:
         """Return the item that was due first in each of the groups of `by_needs`."""
         groups = [needs for by_task in self._needs.values() for needs in by_task.values()]

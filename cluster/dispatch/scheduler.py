@@ -29,7 +29,6 @@ from timeball.cluster.dispatch.claims.matcher import ClaimMatcher, count_by_lag
 from timeball.cluster.dispatch.claims.needs import needs_of
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimits
 from timeball.cluster.dispatch.claims.ready import ReadyWork
-from timeball.cluster.dispatch.claims.room_blocked import RoomBlocked
 from timeball.cluster.dispatch.deadlines import DeadlineTimer
 from timeball.cluster.dispatch.declines import Declines
 from timeball.cluster.dispatch.interfaces import Context
@@ -107,7 +106,7 @@ class Scheduler(SchedulerHooks):
         self._wake_at_ms = 0
         self._closed = False
         self.workers = WorkerRegistry(context.timers.monotonic_ms)
-        self.ready = ReadyWork(RoomBlocked(context.state))
+        self.ready = ReadyWork(context.state)
         self.tenants = PausedTenants(context.state)
         self.last_resort = LastResort(context, self.ready.without_room)
         self.leases = LeaseTracker(context)

@@ -7,6 +7,8 @@ says under what it is filed. `FairQueue` has the order: by priority, then the ke
   of one customer does not delay the others.
 - Its *needs* are the tags and the task that a claim must offer. Filing by them lets a claim find
   its work without passing over the work of other workers.
+- Its *place* among those of its key is its due time. Work that helps to finish a started run takes
+  the place of the first job of that run's task, if that was waiting when the run began.
 
 Two kinds of due executions wait elsewhere. Those with named limits or a batch, or whose concurrency
 key is taken, wait in *lanes*: one for each set of keys and needs. Only a lane's *head* is here, so
@@ -23,8 +25,10 @@ from timeball.cluster.dispatch.claims.lanes import Lane, Needs, QueueLanes
 from timeball.cluster.dispatch.claims.needs import APP_TAG, needs_of
 from timeball.cluster.dispatch.claims.room_blocked import RoomBlocked
 from timeball.cluster.dispatch.claims.roster import Roster
+from timeball.cluster.dispatch.claims.started_work import runs_helped_by
 from timeball.cluster.state.apply.queues import is_resumption
 from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
+from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.run_facts import definition_of, payload_of
@@ -54,8 +58,9 @@ class ReadyWork:
     `FairQueue` removes it from all three, so no second claim can get it.
     """
 
-    def __init__(self, without_room: RoomBlocked) -> None:
-        self.without_room = without_room
+    def __init__(self, state: StateMachine) -> None:
+        self._state = state
+        self.without_room = RoomBlocked(state)
         self.clock = TurnClock()
         self._queues: dict[str, FairQueue[Execution]] = {}
         self._resumptions: dict[str, FairQueue[Execution]] = {}
@@ -189,6 +194,19 @@ class ReadyWork:
         ready = self._queues.get(name)
         if ready is None:
             ready = self._queues[name] = FairQueue(self.clock)
+        may_have_checkpoints = execution.table is not None
+        # The head of a lane has a `turn`. It keeps its order, as does a concurrency key.
+        if may_have_checkpoints and ready and turn == NO_TURN and not job.options.concurrency_key:
+            for run, began_ms in runs_helped_by(self._state, execution):
+                first_ms = self._backlog_since(run, name, key, priority)
+                # Without this condition, long runs would keep later jobs from starting.
+                if first_ms is not None and first_ms <= began_ms:
+                    # Older runs go first. An earlier time would raise the queue's age, and alert.
+                    place_ms = max(first_ms, run.nominal_ms)
+                    if (place_ms, run.sequence) < (due_ms, sequence):
+                        due_ms = place_ms
+                        sequence = run.sequence
+                        turn = self.clock.end()  # its key gets no earlier turn
         ready.push(
             execution,
             needs=needs,
@@ -199,7 +217,6 @@ class ReadyWork:
             sequence=sequence,
             turn=turn,
         )
-        may_have_checkpoints = execution.table is not None
         if may_have_checkpoints or len(payload) > _USUAL_BYTES:
             self._with_large.add(name)
         if may_have_checkpoints and is_resumption(execution):
@@ -215,6 +232,14 @@ class ReadyWork:
                 sequence=sequence,
                 turn=turn,
             )
+
+    def _backlog_since(self, run: Execution, queue: str, key: str, priority: int) -> int | None:
+        """Return the earliest due time of the jobs of a run's task with this key and priority."""
+        if run.job.queue != queue:
+            return None
+        # A job that has not begun is pinned to no version.
+        needs = self.unpinned_needs(queue, needs_of(run, ""), run.job.options.app)
+        return self._queues[queue].oldest_due_in(needs, key, not key, priority)
 
     def discard(self, execution: Execution) -> bool:
         """Remove an execution. Return False if it was not ready."""
