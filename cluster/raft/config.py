@@ -127,6 +127,9 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_bytes: int = 256 * 1024 * 1024
     """A snapshot is also taken when the log has grown by this much since the last one."""
 
+    snapshot_replay_s: float = 5.0
+    """A snapshot is also taken when load ends, if a restart would replay the log for this long."""
+
     snapshot_share: float = 0.1
     """The share of event loop time that a snapshot may use. A million jobs take half a minute."""
 

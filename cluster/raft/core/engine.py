@@ -463,6 +463,7 @@ class Engine(PySyncObjAdapter):
             # This precedes the observers, so that an error of theirs cannot apply it twice.
             self._set_applied_index(entry.index)
             self.snapshotter.grown_bytes += len(entry.data)
+            self.snapshotter.replay_s += self.apply_s
             self.stats.entries_applied += 1
             for observer in self._observers:
                 observer.on_applied(entry.index, entry.term, entry.data, applied)
@@ -487,6 +488,7 @@ class Engine(PySyncObjAdapter):
         self._set_commit_index(index)
         self._set_applied_index(index)
         self.snapshotter.grown_bytes = 0
+        self.snapshotter.replay_s = 0.0
         self.stats.last_snapshot_index = index
         self.stats.snapshots_installed += 1
         self.member_tracker.refresh()

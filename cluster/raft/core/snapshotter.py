@@ -26,6 +26,9 @@ SYNC_BYTES = 256 * 1024
 MIN_PAUSE_S = 0.001
 MAX_SLICE_S = 0.001
 MAX_SLICE_CHUNKS = 4
+CALM_S = 5.0
+CALM_SHARE = 0.05
+"""Load has ended once applying entries took less than this share of `CALM_S`."""
 
 
 class Host(Local, Protocol):
@@ -52,6 +55,9 @@ class Snapshotter:
         """Whether the last one could not be written."""
         self.grown_bytes = 0
         """Bytes of the entries applied since the last snapshot."""
+        self.replay_s = 0.0
+        """The time that it took to apply them."""
+        self._calm_timer: asyncio.TimerHandle | None = None
         self.changing_files = False
         """True while another thread renames or deletes files. No snapshot is installed then."""
         self._offset = 0
@@ -79,6 +85,23 @@ class Snapshotter:
         # A point is skipped soon after a snapshot that was installed, requested or due to size.
         if (passed and grown >= period / 2) or too_large:
             self.begin()
+        if self.replay_s >= settings.snapshot_replay_s and self._calm_timer is None:
+            self._wait_for_calm()
+
+    def _wait_for_calm(self) -> None:
+        self._calm_timer = self._engine.loop.call_later(CALM_S, self._begin_if_calm, self.replay_s)
+
+    def _begin_if_calm(self, replay_before_s: float) -> None:
+        """Packed jobs load far faster than the entries that have created them are replayed."""
+        engine = self._engine
+        self._calm_timer = None
+        if self.replay_s < engine.settings.snapshot_replay_s or engine.halted is not None:
+            return
+        if self._task is not None or self.replay_s - replay_before_s > CALM_S * CALM_SHARE:
+            self._wait_for_calm()
+        elif engine.applied_index >= self._not_before:
+            with engine.guard():
+                self.begin()
 
     def begin(self, again: bool = False) -> None:
         """Start a snapshot of the applied state, unless one exists or is in progress.
@@ -141,6 +164,9 @@ class Snapshotter:
 
     def abandon(self) -> None:
         """Cancel the snapshot in progress. It ends in a later loop iteration."""
+        if self._calm_timer is not None:
+            self._calm_timer.cancel()
+            self._calm_timer = None
         if self._task is not None:
             self._task.cancel()
 
@@ -176,6 +202,7 @@ class Snapshotter:
         stats = self._engine.stats
         began = engine.clock()
         bytes_before = self.grown_bytes
+        replay_before_s = self.replay_s
         try:
             size = await self._write(position, dump)
             self._failed = False
@@ -184,6 +211,7 @@ class Snapshotter:
             # What was applied during the write is not in this snapshot, and counts towards the
             # next.
             self.grown_bytes -= bytes_before
+            self.replay_s -= replay_before_s
             stats.snapshots_taken += 1
             stats.snapshot_error = ""
             stats.last_snapshot_bytes = size

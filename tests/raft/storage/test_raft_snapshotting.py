@@ -84,6 +84,35 @@ async def test_snapshot_is_taken_when_the_log_exceeds_its_byte_limit():
 
 
 @virtual
+async def test_snapshot_is_taken_when_load_ends_with_a_long_replay(monkeypatch):
+    cluster = Cluster("a", snapshot_entries=NEVER)
+    member = await filled(cluster, 1)
+    apply = ListMachine.apply
+
+    def apply_slowly(machine, index, entry):
+        cluster.loop.virtual.now += 0.1
+        return apply(machine, index, entry)
+
+    async def load(entries):
+        for _ in range(entries):
+            await cluster.propose(b"x")
+            await asyncio.sleep(0.2)
+
+    monkeypatch.setattr(ListMachine, "apply", apply_slowly)
+    stats = member.consensus.stats
+    await load(45)
+    await asyncio.sleep(60)
+    assert stats.snapshots_taken == 0, "the replay is short"
+    await load(100)
+    assert stats.snapshots_taken == 0, "the load goes on"
+    await asyncio.sleep(11)
+    assert stats.last_snapshot_index == member.consensus.applied_index
+    await load(45)
+    await asyncio.sleep(60)
+    assert stats.snapshots_taken == 1, "it counts anew from the snapshot"
+
+
+@virtual
 async def test_automatic_snapshot_still_follows_after_a_skipped_threshold():
     cluster = Cluster("a", snapshot_entries=40)
     member = await filled(cluster, 30)
