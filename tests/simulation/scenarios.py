@@ -261,6 +261,7 @@ LIMITED_STEPS = Scenario(
 REQUESTS = mixed(10, "serve restart", "send_or_start", pause_s=0.3)
 REPLACED_JOBS = mixed(8, "work", "replacement", pause_s=0.5)
 LATE_CHILDREN = mixed(4, "sleep", "workflow", deadline_ms=1)
+SCHEDULED_PARENTS = mixed(6, "call add_steps", "schedule")
 IDLE_PARENTS = mixed(1, "call", "many", max_bytes=20_000, idle_share=1)
 DEBOUNCE = Scenario(30, *repeated("kill", 8_000, 30, 600), debouncer=True)
 OUTBOX = Scenario(30, *repeated("kill", 8_000, 30, 600), outbox=True)
@@ -412,6 +413,7 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "successor-begins-at-once": (REQUESTS, {"key_overlap"}),
     "restart-drops-the-replies": (REQUESTS, {"request_reply"}),
     "end-without-a-table-wakes-nothing": (REPLACED_JOBS, {"blocked_key"}),
+    "child-is-for-the-present": (SCHEDULED_PARENTS, {"run_time"}),
     "overdue-child-starts-again": (LATE_CHILDREN, {"repeated_charge"}),
     "room-is-kept-for-an-idle-lease": (IDLE_PARENTS, {"deadlock_below_quota"}),
     "full-budget-deadlocks": (FULL_BUDGET, {"task_stuck"}),

@@ -314,4 +314,20 @@ RULES = (
         "if ",
         ["test_a_loop_leaves_its_worker_when_that_would_not_resume_it"],
     ),
+    Mutant(
+        "started-work-takes-other-turns",
+        "Started work gives its key no earlier turn.",
+        "cluster/dispatch/claims/ready.py::ReadyWork._add",
+        "turn = self.clock.end()",
+        "pass",
+        ["test_tenants_keep_their_turns"],
+    ),
+    Mutant(
+        "endless-loop-keeps-its-backlog-waiting",
+        "A loop that restarts passes no backlog.",
+        "cluster/dispatch/claims/started_work.py::runs_helped_by",
+        " and not run.table.generation",
+        "",
+        ["test_endless_loops_let_their_backlog_and_later_jobs_start"],
+    ),
 )

@@ -314,4 +314,11 @@ FEATURE_BUGS = (
         "self._proposals.put(grant)",
         "pass",
     ),
+    Mutant(
+        "child-is-for-the-present",
+        "A child of a schedule's run is for the time of that run.",
+        "cluster/api/endpoints/durable/checkpoints.py::_parse_child",
+        "None if parent is None else scheduled_of(parent)",
+        "None",
+    ),
 )

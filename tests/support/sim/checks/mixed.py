@@ -22,6 +22,7 @@ import msgspec
 
 from support.sim.checks.reactions import ReactionsChecker
 from support.sim.checks.requests import RequestsChecker
+from support.sim.checks.run_times import RunTimesChecker
 from support.sim.clients.base import MIXED_QUEUES, Environment
 from support.sim.mixed.draws import APP, BATCH_SIZE, ENTITIES, KEYS, LIMITS, Program
 from support.sim.mixed.programs import UNDO
@@ -128,6 +129,7 @@ class MixedChecker:
         self.runs: dict[str, Tracked] = {}
         self.requests = RequestsChecker(self)
         self.reactions = ReactionsChecker(self)
+        self.times = RunTimesChecker(self)
         self.progress = 0
         """Grows when an execution gets further than it has been."""
         self._index = 0
@@ -246,6 +248,7 @@ class MixedChecker:
                 work = f"workflow {step[0].workflow.id}"
             self.runs[name] = Tracked(name, one, work, parent)
             self._note_origin(self.runs[name])
+            self.times.created(self.runs[name])
             options = {k: v for k, v in msgspec.structs.asdict(one.job.options).items() if v}
             self.around.log("job", self.runs[name], work, options, self.runs[name].payload)
         self.runs[name].execution = one
@@ -286,6 +289,7 @@ class MixedChecker:
         run.was_replayed |= run.ended_ms not in (0, one.finished_ms)
         if one.token != run.token and one.token in self.state.leased:
             self._check_lease(run)
+            self.times.leased(run)
             run.streams_wait = self.state.level >= WAITING_STREAMS
         run.token = one.token
         if one.table is not None and UNDO in one.table.checkpoints:

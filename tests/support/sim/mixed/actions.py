@@ -245,7 +245,12 @@ class Operator:
         await self._client.purge([self._dead().id])
 
     async def act_rerun(self) -> None:
-        self._checker.acknowledged(await self._client.rerun(self._ended().job_id))
+        run, times = self._ended(), self._checker.times
+        is_known = run.id in times.periods
+        created = await self._client.rerun(run.id)
+        self._checker.acknowledged(created)
+        if is_known:
+            times.copied(created.execution_id, times.periods[run.id])
 
     async def act_continue(self) -> None:
         run = self._ended()
