@@ -24,7 +24,7 @@ _MAX_VALUES = 10_000
 """It keeps the snapshot before each tool call cheap for a large object."""
 _COLLECTIONS = (list, tuple, set, deque)
 _CHANGES = "$changes"
-_GONE = object()
+_GONE = sentinel("_GONE")
 _STATE: ContextVar[object] = ContextVar("timeball_agent_state", default=None)
 
 _Change = dict[str, Any]

@@ -108,7 +108,7 @@ def noting_limit[T](items: list[T]) -> list[T]:
 async def take[T](listing: AsyncIterator[T], limit: int) -> list[T]:
     """Return the first `limit` items of a client's list, and close it."""
     items: list[T] = []
-    async with aclosing(cast("Any", listing)):
+    async with aclosing(cast(Any, listing)):
         async for item in listing:
             items.append(item)
             if len(items) >= limit:

@@ -318,7 +318,7 @@ class Limit:
         if not 0 <= float(amount) <= MAX_COST:
             detail = f"the cost for limit {self.name!r} must be 0 to {MAX_COST:,}"
             raise InvalidRequest.at("limits", detail)
-        return cast("float", amount)
+        return cast(float, amount)
 
 
 def _rounded(cost: float) -> int:

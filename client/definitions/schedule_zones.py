@@ -34,7 +34,7 @@ def with_zone[S](schedule: S, default: str | None) -> S:
             for each in zoned.exclude
         ]
         zoned = replace(zoned, exclude=exclude)
-    return cast("S", zoned)
+    return cast(S, zoned)
 
 
 def lacks_zone(rule: object) -> bool:
@@ -67,4 +67,4 @@ def _in_calendar(every: Every, zone: str) -> Every:
         is_days = isinstance(length, int | float) and length > 0 and length % DAY_MS == 0
         if not (is_days and loses_time_of_day(every, zone)):
             return every
-    return cast("Every", Interval(**asdict(every) | {"time_zone": zone}))
+    return cast(Every, Interval(**asdict(every) | {"time_zone": zone}))

@@ -38,7 +38,7 @@ def duration_first[F: Callable[..., Any]](method: F) -> F:
             refuse_number(args[0], what)
         return method(self, *args, **keywords)
 
-    return cast("F", checked)
+    return cast(F, checked)
 
 
 def either[T](name: str, plain: timedelta | None, other: T, other_name: str = "") -> timedelta | T:

@@ -37,7 +37,7 @@ _SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
 _NEW_TYPES = (frozendict, sentinel)
 """Release 0.25 leaves these out of its hashes."""
 _HINT_KEYS = ("types", "hints")
-_COMPUTED = object()
+_COMPUTED = sentinel("_COMPUTED")
 """Stands for a default that the user's function computes. Calling it could have side effects."""
 
 _Field = tuple[frozenset[Any], Any]

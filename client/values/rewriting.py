@@ -28,7 +28,7 @@ Place = tuple[str | int, ...]
 Replace = Callable[[Any, Any], Any]
 """Takes a part and its annotation. Returns what replaces it, or `INSIDE` to go on to its parts."""
 
-INSIDE: Final = object()
+INSIDE = sentinel("INSIDE")
 
 
 class Altered(ValueError):

@@ -15,7 +15,7 @@ MAX_SUMMARY: Final = 120
 _MAX_SUMMARY_TEXT: Final = 40
 _INPUTS: Final = "$inputs"
 """Names the arguments of a workflow step that its parents' results fill."""
-_FROM_PARENT: Final = object()
+_FROM_PARENT = sentinel("_FROM_PARENT")
 
 
 def marked_payload(state: StateMachine, execution: Execution) -> bytes:

@@ -116,7 +116,7 @@ def _schedule(given: dict[str, Any]) -> Schedule | None:
     if (document := given.pop("schedule_json", None)) is not None:
         if given:
             raise click.UsageError(f"--schedule cannot be combined with {_names(given, 'or')}")
-        return cast("Schedule", read_json(document, "--schedule", Schedule))
+        return cast(Schedule, read_json(document, "--schedule", Schedule))
     when: dict[str, Any] = {
         name: given.pop(name) for name in ("at", "after_ms", "every", "cron") if name in given
     }
@@ -243,7 +243,7 @@ class ScheduleEdit(NamedTuple):
 
     def _times(self, old: Timetable, zone: str) -> Timetable:
         """Return the named rules, or else the old ones, with what of `old` still applies."""
-        new = old if self.named is None else cast("Timetable", self.named)
+        new = old if self.named is None else cast(Timetable, self.named)
         if new is old and "time_zone" not in self.given:
             return old
         if isinstance(new, Cron):

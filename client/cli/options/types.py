@@ -60,7 +60,7 @@ class Parsed[T](click.ParamType[T]):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> T:
         if self._takes_int and isinstance(value, int):
-            return cast("T", value)
+            return cast(T, value)
         try:
             return self.parse(str(value))
         except (ValueError, click.BadParameter) as error:

@@ -84,7 +84,7 @@ def _fits_calendar(every: messages.Every) -> bool:
 
 def _in_zone[Rule](rule: Rule, zone: str) -> Rule:
     if isinstance(rule, messages.Cron | messages.CronRule) and rule.time_zone is UNSTATED_ZONE:
-        return cast("Rule", replace(rule, time_zone=zone))
+        return cast(Rule, replace(rule, time_zone=zone))
     if isinstance(rule, messages.Interval) and rule.months and not rule.time_zone:
-        return cast("Rule", replace(rule, time_zone=zone))
+        return cast(Rule, replace(rule, time_zone=zone))
     return rule
