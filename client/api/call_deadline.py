@@ -8,14 +8,14 @@ the methods that it calls. Work that grows with the data, such as a page or a ba
 import functools
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextvars import ContextVar
-from dataclasses import dataclass
 from typing import Any
+
+from msgspec import Struct
 
 from timeball.client.transport.scopes import ContextValue
 
 
-@dataclass(slots=True)
-class _Deadline:
+class _Deadline(Struct):
     at_ms: int | None = None
     """None until a request sets it."""
     is_active: bool = True

@@ -9,7 +9,8 @@ error.
 import math
 import threading
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from timeball.client.api import call_deadline
 from timeball.client.errors import TimeballError
@@ -31,8 +32,7 @@ _UNSHARED_MS = 10_000
 Check = Callable[[list[WaitTarget]], Awaitable[ReadyWaits]]
 
 
-@dataclass(slots=True, eq=False)
-class Wait:
+class Wait(Struct, eq=False):
     """One caller's wait. Once it `is_released`, the caller has its `execution` or must read."""
 
     target: WaitTarget

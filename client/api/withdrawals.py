@@ -15,8 +15,9 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context
-from dataclasses import dataclass
 from typing import Any
+
+from msgspec import Struct
 
 from timeball.client.api import call_deadline
 from timeball.client.errors import OutcomeUnknown, Overloaded, TimeballError, Unavailable
@@ -36,8 +37,7 @@ _CANCEL_WAIT_S = 0.1
 """How long a withdrawal delays a cancellation, after which the event loop may end."""
 
 
-@dataclass(slots=True)
-class ClaimWatch:
+class ClaimWatch(Struct):
     """What has happened to the attempts of one claim."""
 
     has_timed_out: bool = False

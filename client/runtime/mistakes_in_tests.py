@@ -2,11 +2,11 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 
-@dataclass(eq=False)
-class RunningTest:
+class RunningTest(Struct, eq=False):
     """A test whose fixture raises `error` at its end."""
 
     has_workers: bool

@@ -227,7 +227,7 @@ class TaskWaits:
     async def _ask(
         self, waiter: _Waiter, wait: _Wait, activity: ActivityName
     ) -> CheckpointResult | None:
-        """Return None if the lease has ended, or the leader is of the previous release."""
+        """Return None if the lease has ended, or the write has failed."""
         delivery = waiter.lease.delivery
         if delivery.token not in self._leases:
             return None

@@ -1,7 +1,7 @@
 """What differs between Linux, macOS and Windows (decision 0057).
 
 The node and a directory's client call these modules, and never ask which system they run on.
-Unix's own modules are imported where they are used, so that a client works without them.
+Unix's own modules are imported lazily and not on Windows, so that a client works without them.
 """
 
 import sys
