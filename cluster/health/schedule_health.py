@@ -2,11 +2,11 @@
 
 The list of schedules, the metrics and notifications all use this judgement. The cause of a wait
 and its severity come from `diagnosis`. Only the leader knows the workers, so another node calls a
-waiting run late, and cannot say why.
+waiting run late, and cannot say why. Of the backfilled runs, only that of the latest time counts.
 """
 
 from collections.abc import Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import NamedTuple
 
 from timeball.client.messages import HealthStatus, clip, first_line
@@ -17,6 +17,8 @@ from timeball.cluster.maintenance.log_time import format_duration
 from timeball.cluster.state.apply.overlap import BUFFER_FULL, OVERLAP, SUPERSEDED
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.attempts import Attempt, Outcome
+from timeball.cluster.state.model.backfills import affects_health
+from timeball.cluster.state.model.latest_runs import active_run
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
@@ -25,12 +27,13 @@ from timeball.cluster.state.model.records import (
     Recurrence,
     Runs,
 )
-from timeball.cluster.state.model.run_facts import has_failed
+from timeball.cluster.state.model.run_facts import has_failed, is_backfilled
 from timeball.cluster.state.model.timetables import first_in_line, line_of, outcome_of, waits
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import workflow_id_of
 from timeball.cluster.state.schema.bounds import MAX_BUFFERED
 from timeball.cluster.state.schema.definitions import CANCEL_RUNNING
+from timeball.cluster.state.schema.feature_levels import YIELDING_BACKFILLS
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 
 UNHEALTHY: tuple[HealthStatus, ...] = ("late", "failing", "blocked")
@@ -112,13 +115,12 @@ class ScheduleJudge:
         return ("late", late) if late else ("healthy", "")
 
     def _has_long_attempt(self, recurrence: Recurrence) -> bool:
-        live = islice(recurrence.live.values(), _EXAMINED)
-        leased = (run for run in live if run.token in self._state.leased)
+        leased = (run for run in _unfinished(recurrence) if run.token in self._state.leased)
         return any(self._now_ms - run.latest.claimed_ms >= LATE_MS for run in leased)
 
     def _overdue(self, recurrence: Recurrence) -> Iterator[Execution]:
         """Yield the runs, and the steps of workflow runs, that should have started by now."""
-        for run in islice(recurrence.live.values(), _EXAMINED):
+        for run in _unfinished(recurrence):
             workflow = self._state.workflows.get(workflow_id_of(run))
             candidates = [run]
             subgraphs = workflow.subgraphs.values() if workflow else ()
@@ -173,7 +175,7 @@ class ScheduleJudge:
 
     def _held_up(self, job: Job, recurrence: Recurrence) -> str:
         """Explain that a long run delays or displaces the following ones; "" if none does."""
-        runs = recurrence.live.values()
+        runs = _unfinished(recurrence)
         line = runs if recurrence.allows_overlap else line_of(job, self._state.level)
         live = list(islice(line, _EXAMINED))
         # A run with a token has begun. It holds up others also while it is suspended or awaits a
@@ -183,7 +185,7 @@ class ScheduleJudge:
             return ""
         last = _last_outcome(job, recurrence)
         skips = last is not None and last.reason == OVERLAP and last.last_ms > running.nominal_ms
-        delayed = (each for each in live if each.due_ms <= self._now_ms - LATE_MS)
+        delayed = (x for x in live if x.due_ms <= self._now_ms - LATE_MS and not is_backfilled(x))
         if skips or any(each is not running and waits(each, self._state.level) for each in delayed):
             return f"A run began {format_duration(took_ms)} {_HOLDS_UP}"
         return ""
@@ -226,7 +228,19 @@ def _began_ms(run: Execution) -> int:
 
 def _newest(job: Job) -> Iterator[Execution]:
     assert isinstance(job.executions, Runs)
-    return islice(reversed(job.executions.values()), _EXAMINED)
+    return filter(_counts, islice(reversed(job.executions.values()), _EXAMINED))
+
+
+def _counts(run: Execution) -> bool:
+    return affects_health(run, YIELDING_BACKFILLS)
+
+
+def _unfinished(recurrence: Recurrence) -> Iterator[Execution]:
+    backfills = recurrence.backfills
+    if backfills is None:
+        return islice(recurrence.live.values(), _EXAMINED)
+    latest = active_run(recurrence, backfills.latest_ms)
+    return islice(chain([] if latest is None else [latest], backfills.others.values()), _EXAMINED)
 
 
 def _last_success_in_records(job: Job, recurrence: Recurrence) -> int:
@@ -244,7 +258,7 @@ def _failure(job: Job, recurrence: Recurrence, succeeded_ms: int) -> str:
     if count := recurrence.failures or len(dead):
         what = "Its last run failed" if count == 1 else f"Its last {count:,} runs failed"
         return what + _error_of(max(dead, key=lambda each: each.finished_ms)) if dead else what
-    for run in islice(recurrence.live.values(), _EXAMINED):
+    for run in _unfinished(recurrence):
         failed = run.attempts_used
         if run.state is not ExecutionState.SCHEDULED:
             failed -= 1  # the attempt that is running has not failed

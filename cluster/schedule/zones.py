@@ -93,6 +93,13 @@ class Zone:
         assert offset is not None
         return int(offset.total_seconds())
 
+    def day_bounds(self, day: datetime.date) -> tuple[int, int]:
+        """Return the first and the last second of a day."""
+        # These folds also give the right result where the clocks change at midnight.
+        first = datetime.datetime.combine(day, datetime.time(fold=0), self._info)
+        last = datetime.datetime.combine(day, datetime.time(23, 59, 59, fold=1), self._info)
+        return int(first.timestamp()), int(last.timestamp())
+
     def period(self, instant_s: int) -> OffsetPeriod:
         """Return the period that contains an instant, clipped to the adjacent years."""
         if not self._latest.start_s <= instant_s < self._latest.end_s:

@@ -23,6 +23,7 @@ from typing import Final
 from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.apply import (
+    backfills,
     budget,
     dead_letters,
     deadlines,
@@ -260,6 +261,8 @@ def _raise_level(store: Store, operation: operations.RaiseLevel) -> bool:
             executions.touch_shared_line(store, store.rounds.by_name[name])
     if operation.current < feature_levels.ONE_PER_KEY <= operation.level:
         deadlocks.check_all_holders(store)
+    if operation.current < feature_levels.YIELDING_BACKFILLS <= operation.level:
+        backfills.reorder_lines(store)
     _start_features(store)
     return True
 
@@ -349,7 +352,7 @@ _RULES: Final[dict[type, Rule]] = {
     operations.Unskip: timetables.unskip,
     operations.AdjustTimetables: timetables.adjust_timetables,
     operations.TriggerJob: timetables.trigger_job,
-    operations.BackfillJob: timetables.backfill_job,
+    operations.BackfillJob: backfills.backfill_job,
     operations.UpdateJob: job_updates.update_job,
     operations.PutJob: job_updates.put_job,
     operations.ParkTimetables: timetables.park_timetables,

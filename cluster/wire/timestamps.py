@@ -4,7 +4,7 @@
 
 import functools
 import re
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from typing import Final
 
 from timeball.client.errors import InvalidRequest
@@ -24,6 +24,7 @@ _GRAMMAR: Final = re.compile(
 follows a NUL, and reads 20260101103000Z as three o'clock. A bracketed zone after the offset, as
 written by Java and by JavaScript's Temporal, is ignored.
 """
+_DAY: Final = re.compile(r"\d{4}-\d\d-\d\d", re.ASCII)
 _EXPECTED: Final = (
     "expected an ISO 8601 timestamp with an offset, such as 2026-01-01T09:00:00Z, "
     "or epoch milliseconds"
@@ -43,17 +44,27 @@ def parse_timestamp(value: str | int, field: str, prefix: str = "") -> int:
     return instant_ms
 
 
+def parse_day_or_timestamp(value: str | int, field: str) -> date | int:
+    """Like `parse_timestamp`, but also accept a date such as 2026-01-31."""
+    if not (isinstance(value, str) and _DAY.fullmatch(value)):
+        return parse_timestamp(value, field)
+    try:
+        return date.fromisoformat(value)
+    except ValueError as error:
+        raise InvalidRequest.at(field, f"{value!r} is not a date of the calendar") from error
+
+
 def _parse_text(text: str, field: str) -> int:
     found = _GRAMMAR.fullmatch(text) if len(text) <= MAX_TEXT else None
     if found is None:
         raise InvalidRequest.at(field, f"{_EXPECTED}, got {clip(text, MAX_TEXT)!r}")
-    date, time, fraction, offset = found.group("date", "time", "fraction", "offset")
+    day, time, fraction, offset = found.group("date", "time", "fraction", "offset")
     if offset is None:
         raise InvalidRequest.at(field, f"{text!r} has no offset: add Z or ±hh:mm")
     # `fromisoformat` cuts a fraction off at microseconds, which could round the time down.
     whole = time if fraction is None else time[: -len(fraction) - 1]
     try:
-        second = datetime.fromisoformat(f"{date}T{whole}{offset.upper()}")
+        second = datetime.fromisoformat(f"{day}T{whole}{offset.upper()}")
     except ValueError as error:  # the 30th of February, the 54th week, 10:3000
         raise InvalidRequest.at(field, f"{_EXPECTED}, got {text!r}") from error
     fraction_ms = -(-int(fraction) * 1000 // 10 ** len(fraction)) if fraction else 0

@@ -5,6 +5,7 @@ import os
 import pytest
 from hypothesis import given, settings
 
+from support.schedule_life.backfill_stories import backfill_story, tell_backfills
 from support.schedule_life.stories import edit_story, stories, tell, timer_story
 
 pytestmark = pytest.mark.slow
@@ -65,6 +66,12 @@ def test_seeded_lives_of_timers_follow_the_model(first):
 def test_seeded_edits_follow_the_model(first):
     for seed in range(first, first + 25):
         tell(edit_story(seed))
+
+
+@pytest.mark.parametrize("first", range(0, int(os.environ.get("STORIES", "25")), 25))
+def test_seeded_backfills_follow_the_model(first):
+    for seed in range(first, first + 25):
+        tell_backfills(backfill_story(seed))
 
 
 @settings(max_examples=int(os.environ.get("STORIES", "60")))

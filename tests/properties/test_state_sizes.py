@@ -148,6 +148,7 @@ def test_item_count_of_a_batch_operation_equals_its_number_of_items(
     operation: ops.AnyOperation,
 ) -> None:
     named = {
+        ops.BackfillJob: "nominals",
         ops.CancelJobs: "jobs",
         ops.Claim: "executions",
         ops.CreateJobs: "jobs",

@@ -48,6 +48,7 @@ from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
     Audited,
+    BackfillJob,
     CancelJobs,
     Change,
     Claim,
@@ -136,7 +137,8 @@ NOT_IN_ARCHIVE = fields(
     Job="executions size",
     Execution="size",
     ExecutionTable="parked pause places waiting_for",
-    Recurrence="live history former known_ms asked begun successes previous size after_end rounds",
+    Recurrence="live history former known_ms asked begun successes previous size after_end rounds"
+    " backfills failed_ms",
     Workflow=(
         "agenda dropping scope schedule_queue time_zone previous_success_ms scheduled_ms queues"
         " edges size usage memory_bytes"
@@ -270,7 +272,7 @@ def sample_states():
     busy.apply(SetTenantPaused("acme", True))
     busy.apply(Audited("app", "signIn", note=AuditNote(note.retention)))
     others = [durable_state(), limited_state(), requests_state(), copies_state(), erased_state()]
-    others += [shares_state(), scheduled_state()]
+    others += [shares_state(), scheduled_state(), backfilled_state()]
     return [*machines, driver.machine, busy.machine, dead_holder_state(), *others, restored_state()]
 
 
@@ -283,6 +285,26 @@ def scheduled_state():
     run = copy.id, copy.planned_ms
     (token,) = driver.apply(Claim("w", "", 1_000, [run]))
     driver.apply(SucceedWithFollowUps(Success(*run, token, b"\xc0"), steps=GraphPart(steps("a"))))
+    return driver.machine
+
+
+def backfilled_state():
+    """Schedules with a failure, and with repeats that have ended, have begun and wait."""
+    driver = DurableDriver()
+    for at_once in (0, 2):
+        times = [driver.now_ms - ago_ms for ago_ms in (4_000, 3_000, 2_000, 1_000)]
+        timetable = Timetable((Every(1_000, driver.now_ms),), overlap="skip")
+        job = driver.submit(timetable=timetable, first_ms=driver.now_ms + 1_000).job
+        repeats = [(time_ms, driver.now_ms + 1 + place) for place, time_ms in enumerate(times)]
+        driver.apply(BackfillJob(job.id, 1, (), repeats, at_once, latest_ms=times[0]))
+        runs = [job.executions[nominal_ms] for _, nominal_ms in repeats]
+        driver.fail(runs[0])
+        driver.complete(runs[1])
+        driver.lease(runs[2])
+        driver.now_ms = job.planned_ms
+        next_ms = job.planned_ms + 1_000
+        driver.apply(AdvanceTimetables([Advance(job.id, 1, job.planned_ms, [next_ms], next_ms)]))
+        driver.apply(BackfillJob(job.id, 1, (), latest_ms=times[at_once]))
     return driver.machine
 
 

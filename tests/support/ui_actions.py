@@ -290,7 +290,7 @@ ACTIONS = (
            "no longer skips", "had no skip"),
     Action("schedules/schedule: Backfill", S.schedule, SCHEDULE, "Backfill > Backfill",
            "Started 1 run.", "Started nothing. 1 run already existed.",
-           {"From": "2020-01-01T00:00", "Until": "2020-01-02T00:00"}, adds=1),
+           {"From": "2020-01-01", "Until": "2020-01-01"}, adds=1),
     Action("schedules/schedule: Edit", S.schedule, SCHEDULE, "Edit schedule > Save",
            "Saved schedule", "was 0 0 1 1 *, is now 0 0 2 1 *", {"Expression": "0 0 2 1 *"}),
     Action("schedules/schedule: Edit", S.schedule, SCHEDULE, "Edit arguments > Save", "Saved",

@@ -1,8 +1,6 @@
 """`timeball execution`: inspect executions and their attempts."""
 
-from datetime import datetime
 from typing import Any
-from zoneinfo import ZoneInfo
 
 import click
 import msgspec
@@ -167,8 +165,8 @@ def _format_details(view: ExecutionView, payload: Any, reason: WaitReason | None
         ("progress", running_progress(view)),
         ("reason", view.reason),
         ("origin", view.origin),
-        ("run for", _run_time(view, view.scheduled_at)),
-        ("previous success", _run_time(view, view.previous_success_at)),
+        ("run for", output.local_time(view.scheduled_at, view.time_zone)),
+        ("previous success", output.local_time(view.previous_success_at, view.time_zone)),
         ("nominal", view.nominal_at),
         ("due", _due_at(view)),
         ("expires", view.expires_at),
@@ -221,14 +219,6 @@ def _backtrace(view: ExecutionView) -> list[str]:
         if attempt.backtrace:
             return [output.block(f"backtrace of {_lease_name(attempt)}", attempt.backtrace)]
     return []
-
-
-def _run_time(view: ExecutionView, at: str | None) -> str | None:
-    """In the schedule's zone, where it may be another day than in UTC."""
-    if at is None or view.time_zone is None:
-        return at
-    local = datetime.fromisoformat(at).astimezone(ZoneInfo(view.time_zone))
-    return f"{local:%Y-%m-%d %H:%M:%S} {view.time_zone}"
 
 
 def _due_at(view: ExecutionView) -> str | None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from contextlib import suppress
+from datetime import date
 from typing import Any
 
 import msgspec
@@ -43,7 +44,7 @@ from timeball.cluster.api.parsing.task_calls import check_edit, keys_after_edit,
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.views.jobs import marked_call, render_policy, render_settings
 from timeball.cluster.api.writes.admin import Write
-from timeball.cluster.history.letter_records import read_archived
+from timeball.cluster.history.backfill_plan import Plan, plan_backfill, times_between
 from timeball.cluster.history.lookups import (
     find_execution,
     find_job,
@@ -51,10 +52,7 @@ from timeball.cluster.history.lookups import (
     required,
     with_archived,
 )
-from timeball.cluster.history.past_runs import past_runs
-from timeball.cluster.http.messages import Request
 from timeball.cluster.schedule.errors import TimetableError
-from timeball.cluster.schedule.timetable import walk_far
 from timeball.cluster.search.arguments import outline_of
 from timeball.cluster.services.node import all_results
 from timeball.cluster.state.apply.longer_timeouts import next_timeout_ms
@@ -62,8 +60,7 @@ from timeball.cluster.state.apply.overlap import BUFFER_FULL, OVERLAP
 from timeball.cluster.state.model.records import Execution, Job, JobState, Runs
 from timeball.cluster.state.model.run_facts import definition_of, options_of
 from timeball.cluster.state.model.scheduled_times import scheduled_of, with_scheduled
-from timeball.cluster.state.model.timetables import was_skipped
-from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.results import (
     Backfilled,
@@ -73,19 +70,13 @@ from timeball.cluster.state.schema.results import (
     TriggerStatus,
 )
 from timeball.cluster.wire.ids import api_names, encode_execution_id
-from timeball.cluster.wire.timestamps import parse_timestamp, render_timestamp
+from timeball.cluster.wire.timestamps import parse_day_or_timestamp
 
 endpoints = Endpoints("timetables")
 
-MAX_BACKFILL = 1_000
-"""Maximum number of occurrences that one backfill request may create."""
 BACKFILL_TRIES = 5
 """How often a backfill is computed before giving up on a job that keeps being changed."""
 
-_MAY_HAVE_RUN = (
-    "may have run before, and their executions are no longer in the history."
-    " Cancel the new executions if those times must not run twice"
-)
 _SKIPPED_BY_OVERLAP = (f"skipped:{OVERLAP}", f"skipped:{BUFFER_FULL}")
 _STATUSES: dict[TriggerStatus, messages.TriggerStatusName] = api_names(
     TriggerStatus, messages.TriggerStatusName
@@ -171,17 +162,21 @@ def _trigger_error(status: TriggerStatus, call: ApiCall, job: Job | None) -> Exc
     "/v1/jobs/{job_id}/backfill",
     summary="Run a recurring job's occurrences in a past time range",
     description="""
-    Adds an execution for each time of the current schedule from `start` to `until` that has had
-    none. They are due at once, run one at a time unless `overlap` is `allow`, and do not count
-    toward `max_runs`. What happens to each time depends on its past:
+    Runs the times of the current schedule from `start` to `until`. The executions are due at once,
+    and do not count toward `max_runs`. What happens to each time depends on its latest run:
 
-    - It was skipped, coalesced or missed: it runs. A read then returns the new execution, and a
-      search lists a skipped one of the same id too.
-    - It has another execution in memory or in the leader's archive: it is listed as `existing`.
-    - It ran on schedule, and its execution has been deleted: it is listed as `existing` if the
-      job's latest 100 records show that it ran. If they cannot tell, as after an edit of the
-      schedule, it runs, with a warning.
-    - It ran in a backfill, and its execution has been deleted: it runs again.
+    - It has none, or was skipped, coalesced or missed: it runs. A read then returns the new
+      execution, and a search lists a skipped one of the same id too.
+    - It was cancelled: it runs again, with a new execution id and idempotency key.
+    - It has ended otherwise: it is listed as `existing`, or with `again` it runs again.
+    - It has not ended: it is listed as `existing`.
+
+    The leader finds that run in memory, in its archive, among the job's latest 1,000 backfilled
+    times or in its latest 100 records. If those records cannot tell, as after an edit of the
+    schedule, the time runs, with a warning.
+
+    Without `at_once`, the executions run one at a time unless `overlap` is `allow`. If the job has
+    an unfinished backfill, they join it, and a new `at_once` applies to both.
 
     For more than 1,000 times, a 400 says where the first 1,000 end. A job that is one-time or has
     ended gets 409. The response is 503 if the leader's archive cannot be read, or the job keeps
@@ -203,16 +198,14 @@ async def backfill_job(call: ApiCall) -> messages.JobBackfilled:
     services.require_capacity()
     reject_conditions(request)
     body: messages.BackfillRequest = call.body()
-    start_ms = parse_timestamp(body.start, "start")
-    until_ms = parse_timestamp(body.until, "until")
-    if until_ms < start_ms:
-        raise InvalidRequest.at("until", "must not be earlier than `start`")
-    if until_ms > services.now_ms():
-        raise InvalidRequest.at("until", "must not be in the future: a backfill covers the past")
+    start = parse_day_or_timestamp(body.start, "start")
+    until = parse_day_or_timestamp(body.until, "until")
+    if body.again or body.at_once:
+        services.require_level(feature_levels.REPEATS, "a backfill with `again` or `at_once`")
     write = Write(call, Backfilled)
     # Backfills take turns, so that each finds the executions of those before it.
     async with services.backfill_lock:
-        filled = await write.run(lambda: _backfill(call, write, start_ms, until_ms))
+        filled = await write.run(lambda: _backfill(call, write, start, until))
     job_id = parse_job_id(request)
     if filled.status not in (ChangeStatus.CHANGED, ChangeStatus.UNCHANGED):
         raise change_error(
@@ -227,78 +220,37 @@ async def backfill_job(call: ApiCall) -> messages.JobBackfilled:
 
 
 async def _backfill(
-    call: ApiCall, write: Write[Backfilled], start_ms: int, until_ms: int
+    call: ApiCall, write: Write[Backfilled], start: date | int, until: date | int
 ) -> Backfilled:
     """Propose the range's nominal times, computing them again if the job changes meanwhile."""
     for _ in range(BACKFILL_TRIES):
         job = await call.find_job()
         call.require_limits_of(job)
-        version = job.version
-        nominals = _nominal_times(job, start_ms, until_ms, call.request)
+        plan = await _plan(call, job, start, until)
         # The context is stored with the receipt. A repeat skips this function, and still warns.
-        existing, write.context = await _look_up(call, job, nominals)
-        rest = [nominal_ms for nominal_ms in nominals if nominal_ms not in existing]
-        filled = await write.propose(operations.BackfillJob(job.id, version, rest))
+        write.context = plan.warning
+        filled = await write.propose(plan.operation)
         if filled.status is not ChangeStatus.OTHER_VERSION:
-            return replace(filled, existing=sorted([*filled.existing, *existing]))
+            return replace(filled, existing=sorted([*filled.existing, *plan.existing]))
     detail = f"job {job.id} was changed during each of {BACKFILL_TRIES} attempts: retry later"
     raise Overloaded(detail, retry_after_ms=RETRY_MS)
 
 
-async def _look_up(call: ApiCall, job: Job, nominals: list[int]) -> tuple[set[int], str]:
-    """Return the times that have had an execution that was not skipped, and a warning or "".
-
-    An execution may end and leave memory during the read of the archive, or before the backfill is
-    applied. The state would then create it again, so those in memory count too.
-    """
-    found = _in_memory(call, job, nominals)
-    pairs = read_archived(call, [(job.id, nominal_ms) for nominal_ms in nominals])
-    found |= {one.execution.nominal_ms: one.execution async for _, one in pairs if one is not None}
-    found |= _in_memory(call, job, nominals)
-    ran, possible = past_runs(job, [one for one in nominals if one not in found])
-    skipped = {nominal_ms for nominal_ms, one in found.items() if was_skipped(one)}
-    warning = ""
-    if possible:
-        warning = (
-            f"{len(possible):,} of the times from {render_timestamp(min(possible))} to"
-            f" {render_timestamp(max(possible))} {_MAY_HAVE_RUN}"
-        )
-    return (found.keys() - skipped) | ran, warning
-
-
-def _in_memory(call: ApiCall, job: Job, nominals: list[int]) -> dict[int, Execution]:
-    executions = (call.services.state.execution(job.id, nominal_ms) for nominal_ms in nominals)
-    return {one.nominal_ms: one for one in executions if one is not None}
-
-
-def _nominal_times(job: Job, start_ms: int, until_ms: int, request: Request) -> list[int]:
+async def _plan(call: ApiCall, job: Job, start: date | int, until: date | int) -> Plan:
     if job.timetable is None:
-        raise not_recurring(request)
+        raise not_recurring(call.request)
     if job.timetable.after_end:
         raise Conflict(
             f"job {job.id} counts from the end of each run, so it has no past times to backfill:"
             " trigger it instead"
         )
+    body: messages.BackfillRequest = call.body()
     try:
-        # The walk excludes its lower bound, and one extra time shows that the range has too many.
-        nominals, reached_ms = walk_far(job.timetable, start_ms - 1, until_ms, MAX_BACKFILL + 1)
+        times = times_between(job.timetable, start, until, call.services.now_ms())
+        return await plan_backfill(call, job, times, again=body.again, at_once=body.at_once or 0)
     except TimetableError as error:
         detail = f"the schedule of job {job.id} cannot be evaluated ({error}): update the job"
         raise Conflict(detail) from error
-    if len(nominals) > MAX_BACKFILL:
-        reached = render_timestamp(nominals[MAX_BACKFILL - 1])
-        raise InvalidRequest.at(
-            "until",
-            f"the range has more than {MAX_BACKFILL} occurrences: backfill up to {reached},"
-            " then continue from there",
-        )
-    if reached_ms < until_ms:
-        raise InvalidRequest.at(
-            "until",
-            "the range takes too long to search, because exclusions remove most of it: backfill"
-            f" up to {render_timestamp(reached_ms)}, then continue from there",
-        )
-    return nominals
 
 
 def _execution_ids(job_id: int, nominals: Sequence[int]) -> list[str]:

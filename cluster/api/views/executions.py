@@ -235,7 +235,8 @@ def deliveries(
             definition_of(execution).priority,
             execution.job.partition_key,
         )
-        if step is not None or (options is not NO_OPTIONS and options.scheduled is not None):
+        is_repeat = table is not None and table.repeats_ms > 0
+        if step is not None or is_repeat or (options is not NO_OPTIONS and options.scheduled):
             delivery = with_schedule(delivery, execution, step)
         if options is not NO_OPTIONS and options.concurrency_key:
             delivery = replace(delivery, concurrency_key=options.concurrency_key)

@@ -10,9 +10,10 @@ from timeball.client import messages
 from timeball.cluster.api.views.durable import Caller
 from timeball.cluster.api.views.schedules import describe_timetable
 from timeball.cluster.api.views.timetable_history import (
-    execution_outcome_view,
     fire_view,
+    latest_by_time,
     outcome_view,
+    run_view,
 )
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.explain import explain_fires
@@ -54,7 +55,9 @@ class _Past:
         self._recurrence = job.recurrence
         self._now_ms = now_ms
         self._known_ms = known_since(job, now_ms)
-        self._runs = {x.nominal_ms: x for x in executions if origin_of(x) is not Origin.TRIGGER}
+        self._runs = latest_by_time(
+            job, (x for x in executions if origin_of(x) is not Origin.TRIGGER)
+        )
 
     def explain(self, from_ms: int) -> messages.TimeExplained:
         end_ms = from_ms + SPAN_MS
@@ -73,7 +76,7 @@ class _Past:
         """Return None if the schedule did not have this time."""
         nominal_at = render_timestamp(at_ms)
         if (run := self._runs.get(at_ms)) is not None:
-            outcome = execution_outcome_view(self._caller, run, self._now_ms)
+            outcome = run_view(self._caller, self._job, at_ms, run, now_ms=self._now_ms)
             return messages.TimeExplained("outcome", "", nominal_at, outcome)
         timetable = self._timetable_at(at_ms)
         is_named = timetable is not None and self._names(timetable, at_ms)

@@ -1,7 +1,7 @@
 """Renders the outcomes of a recurring job's past nominal times, and its upcoming ones.
 
 The past comes from the executions in memory and in the archive, and from the job's history of times
-that have no execution in memory.
+that have no execution in memory. A time that has had several runs shows the latest.
 """
 
 import heapq
@@ -18,6 +18,7 @@ from timeball.cluster.api.views.schedules import begins_with_planned, times_to_s
 from timeball.cluster.schedule.coming_runs import later_runs
 from timeball.cluster.schedule.explain import Fire, explain_fires, explain_from
 from timeball.cluster.state.model.attempts import UNCOUNTED
+from timeball.cluster.state.model.latest_runs import LatestRun, history_entry, latest_run
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
@@ -26,12 +27,18 @@ from timeball.cluster.state.model.records import (
     OutcomeKind,
     Recurrence,
 )
-from timeball.cluster.state.model.run_facts import origin_of
+from timeball.cluster.state.model.run_facts import origin_of, time_of
 from timeball.cluster.state.model.timetables import outcome_of, owed_immediate_ms
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
-from timeball.cluster.wire.ids import api_names, execution_state, id_of
+from timeball.cluster.wire.ids import (
+    EXECUTION_STATE_NAMES,
+    api_names,
+    encode_execution_id,
+    execution_state,
+    id_of,
+)
 from timeball.cluster.wire.timestamps import render_timestamp
 
 _FATE_NAMES = api_names(OutcomeKind, messages.FateName)
@@ -41,10 +48,13 @@ _REQUESTED: dict[Origin, messages.FateName] = {
     Origin.BACKFILL: "backfilled",
 }
 
+type ShownRun = Execution | LatestRun
+"""Of a run whose record is gone, the schedule may still know the id and the state."""
+
 
 def history_views(
     caller: Caller,
-    recurrence: Recurrence,
+    job: Job,
     executions: Sequence[Execution],
     limit: int,
     now_ms: int,
@@ -57,22 +67,59 @@ def history_views(
         in_memory = {one.nominal_ms for one in executions}
         archived = [one for one in archived if one.nominal_ms not in in_memory]
     end_ms = MAX_TIME_MS + 1 if before_ms is None else before_ms
-    past: Iterable[tuple[int, OccurrenceOutcome | Execution]] = chain(
-        _not_covered(recurrence.history, executions, archived, end_ms),
-        ((one.nominal_ms, one) for one in chain(executions, archived) if one.nominal_ms < end_ms),
+    assert job.recurrence is not None
+    runs = latest_by_time(job, chain(archived, executions))
+    uncovered = _not_covered(job.recurrence, executions, archived, runs, end_ms=end_ms)
+    past: Iterable[tuple[int, OccurrenceOutcome | ShownRun]] = chain(
+        uncovered, (item for item in runs.items() if item[0] < end_ms)
     )
     return [
         outcome_view(one)
         if isinstance(one, OccurrenceOutcome)
-        else execution_outcome_view(caller, one, now_ms)
-        for _, one in heapq.nlargest(limit, past, key=itemgetter(0))
+        else run_view(caller, job, time_ms, one, now_ms=now_ms)
+        for time_ms, one in heapq.nlargest(limit, past, key=itemgetter(0))
     ]
 
 
+def latest_by_time(job: Job, executions: Iterable[Execution]) -> dict[int, ShownRun]:
+    """Return the latest run of each time that has one of these executions, or was backfilled."""
+    assert job.recurrence is not None
+    by_id = {one.nominal_ms: one for one in executions}
+    runs: dict[int, ShownRun] = {}
+    for run in sorted(by_id.values(), key=lambda one: one.sequence):
+        # A repeat that has ended before it began leaves its time as it was.
+        if run.token or time_of(run) == run.nominal_ms or run.state not in TERMINAL:
+            runs[time_of(run)] = run
+    if (backfills := job.recurrence.backfills) is not None:
+        for time_ms in (*backfills.ended, *backfills.repeats):
+            latest = latest_run(job, time_ms)
+            assert latest is not None
+            runs[time_ms] = by_id.get(latest.nominal_ms, latest)
+    return runs
+
+
+def run_view(
+    caller: Caller, job: Job, time_ms: int, run: ShownRun, now_ms: int
+) -> messages.FateView:
+    """Render the outcome of a time from its latest run."""
+    if isinstance(run, Execution):
+        return _execution_outcome_view(caller, run, now_ms)
+    return messages.FateView(
+        first_at=render_timestamp(time_ms),
+        last_at=render_timestamp(time_ms),
+        count=1,
+        fate="backfilled",
+        reason="",
+        execution_id=encode_execution_id(str(job.id), run.nominal_ms),
+        state=EXECUTION_STATE_NAMES[run.state],
+    )
+
+
 def _not_covered(
-    history: Sequence[OccurrenceOutcome],
+    recurrence: Recurrence,
     executions: Sequence[Execution],
     archived: Sequence[Execution],
+    runs: dict[int, ShownRun],
     end_ms: int,
 ) -> Iterator[tuple[int, OccurrenceOutcome]]:
     """Yield the entries before `end_ms`, less the times that an execution shows, with a sort key.
@@ -80,7 +127,14 @@ def _not_covered(
     An execution that leaves memory is merged into the history. One that was then replayed is in an
     entry as dead, and also in memory or in a later entry.
     """
+    history = recurrence.history
     shown: dict[tuple[int, str], list[int]] = {}
+    if recurrence.backfills is not None:
+        kept = chain(executions, archived)
+        own = {one.nominal_ms for one in kept if origin_of(one) is not Origin.BACKFILL}
+        for time_ms in runs.keys() - own:  # the times at which a backfill has replaced an outcome
+            if (entry := history_entry(recurrence, time_ms)) is not None:
+                shown.setdefault((entry.kind, entry.reason), []).append(time_ms)
     for execution in archived:
         if origin_of(execution) is Origin.TIMETABLE and execution.state in TERMINAL:
             outcome = outcome_of(execution)
@@ -145,9 +199,8 @@ def outcome_view(fate: OccurrenceOutcome) -> messages.FateView:
     )
 
 
-def execution_outcome_view(caller: Caller, execution: Execution, now_ms: int) -> messages.FateView:
-    """Render the outcome of a time that has an execution."""
-    nominal_at = render_timestamp(execution.nominal_ms)
+def _execution_outcome_view(caller: Caller, execution: Execution, now_ms: int) -> messages.FateView:
+    nominal_at = render_timestamp(time_of(execution))
     identity = id_of(execution)
     state = execution_state(execution)
     fate = _REQUESTED.get(origin_of(execution))

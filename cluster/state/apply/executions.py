@@ -11,6 +11,13 @@ from timeball.cluster.state.apply import notification_counts, reactions, run_def
 from timeball.cluster.state.apply.durable import endings, idle, replies, successors, tables, waiters
 from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.indexes.key_holders import DeadHold
+from timeball.cluster.state.model.backfills import (
+    add_live,
+    affects_health,
+    note_end,
+    note_first_lease,
+    remove_live,
+)
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.events import EventKind
@@ -28,9 +35,15 @@ from timeball.cluster.state.model.records import (
     Recurrence,
     Runs,
 )
-from timeball.cluster.state.model.run_facts import has_failed, origin_of
+from timeball.cluster.state.model.run_facts import has_failed, origin_of, time_of
 from timeball.cluster.state.model.sizes import execution_bytes, kept_bytes
-from timeball.cluster.state.model.timetables import first_in_line, is_in_series, shares_line
+from timeball.cluster.state.model.timetables import (
+    first_in_line,
+    is_in_series,
+    last_leading,
+    own_line_of,
+    shares_line,
+)
 from timeball.cluster.state.model.transitions import TransitionEvent, move
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
@@ -62,7 +75,14 @@ _UNFINISHED_CLEANUP: Final = {
 
 
 def add_execution(
-    store: Store, job: Job, nominal_ms: int, due_ms: int, sequence: int, *, in_order: bool = True
+    store: Store,
+    job: Job,
+    nominal_ms: int,
+    due_ms: int,
+    sequence: int,
+    *,
+    in_order: bool = True,
+    repeats_ms: int = 0,
 ) -> Execution:
     """Create the occurrence of `job` at `nominal_ms`, scheduled for `due_ms`.
 
@@ -79,7 +99,10 @@ def add_execution(
             job.executions.insert(execution)
         else:
             job.executions.add(execution)
-        recurrence.live.add(execution)
+        if repeats_ms:
+            execution.table = ExecutionTable()
+            execution.table.repeats_ms = repeats_ms
+        add_live(recurrence, execution)
     store.pending.add(execution.due_ms, execution)
     counts = store.queues[job.queue]
     _charge_unfinished(store, execution, counts)
@@ -125,8 +148,11 @@ def lease_execution(store: Store, execution: Execution, token: int) -> None:
         count_key(counts, job, 1)
         store.events.note_task(job)
     recurrence = job.recurrence
-    if recurrence is not None and execution.tries is None and store.level >= PREVIOUS_SUCCESS:
-        begin_run(recurrence, execution)
+    if recurrence is not None and execution.tries is None:
+        if recurrence.backfills is not None:
+            note_first_lease(recurrence.backfills, execution)
+        if store.level >= PREVIOUS_SUCCESS:
+            begin_run(recurrence, execution)
     if execution.table is not None:  # it may have been suspended, or have kept its key
         tables.resume(store, execution)
         store.durable.keys.discard(execution)
@@ -172,10 +198,10 @@ def reschedule(store: Store, execution: Execution, event: TransitionEvent, due_m
     recurrence = execution.job.recurrence
     if recurrence is not None:
         if event is TransitionEvent.REPLAY:
-            recurrence.live.add(execution)
+            add_live(recurrence, execution)
             store.index_round(execution.job)
             run_definitions.before_replay(recurrence, execution.nominal_ms)
-        _touch_first_in_line(store, execution.job)
+        _touch_line_of(store, execution, None)
 
 
 def _keeps_key(store: Store, execution: Execution, event: TransitionEvent) -> bool:
@@ -274,7 +300,7 @@ def _wake_waiters(store: Store, ended: Execution) -> None:
     """End each kind of wait for an execution that has ended or was withdrawn; see `waits`."""
     job = ended.job
     if job.recurrence is not None:
-        _touch_first_in_line(store, job, ended)
+        _touch_line_of(store, ended, ended)
         if job.recurrence.ended:
             store.index_round(job)
     elif store.debounced.count and job.options.debounce is not None:
@@ -291,15 +317,14 @@ def _wake_waiters(store: Store, ended: Execution) -> None:
 
 def _leave_line(store: Store, recurrence: Recurrence, execution: Execution) -> None:
     """Remove an ended occurrence from its job's line."""
-    recurrence.live.remove(execution)
-    if store.level >= feature_levels.SCHEDULE_HEALTH:
-        if execution.state is _SUCCEEDED:
-            recurrence.succeeded_ms = store.log_time_ms
-            recurrence.failures = 0
-        elif has_failed(execution):
-            recurrence.failures += 1
+    remove_live(recurrence, execution)
+    if recurrence.backfills is not None:
+        note_end(recurrence, execution, store.level)
+        store.recharge_schedule(execution.job)
+    if store.level >= feature_levels.SCHEDULE_HEALTH and affects_health(execution, store.level):
+        _update_health(store, recurrence, execution)
     if execution.state is _SUCCEEDED and store.level >= PREVIOUS_SUCCESS:
-        add_success(recurrence, execution.nominal_ms)
+        add_success(recurrence, time_of(execution))
     table = execution.table
     job = execution.job
     if job.options.workflow is not None and execution.state is not _SUCCEEDED:
@@ -313,6 +338,20 @@ def _leave_line(store: Store, recurrence: Recurrence, execution: Execution) -> N
             recurrence.forget_previous(execution.nominal_ms)
         if store.level < feature_levels.RUN_DEFINITIONS:
             recurrence.forget_definition(execution.nominal_ms)
+
+
+def _update_health(store: Store, recurrence: Recurrence, ended: Execution) -> None:
+    if ended.state is _SUCCEEDED:
+        # The retry of an old dead letter must not hide that a later run has failed.
+        if ended.nominal_ms >= recurrence.failed_ms or origin_of(ended) is not Origin.TIMETABLE:
+            recurrence.succeeded_ms = store.log_time_ms
+            recurrence.failures = 0
+            recurrence.failed_ms = 0
+    elif has_failed(ended):
+        recurrence.failures += 1
+        is_recorded = store.level >= feature_levels.YIELDING_BACKFILLS
+        if is_recorded and origin_of(ended) is not Origin.TRIGGER:
+            recurrence.failed_ms = max(recurrence.failed_ms, time_of(ended))
 
 
 def _count_from_end(store: Store, recurrence: Recurrence, ended: Execution) -> None:
@@ -340,7 +379,16 @@ def _count_from_end(store: Store, recurrence: Recurrence, ended: Execution) -> N
     store.touched.append(job)
 
 
-def _touch_first_in_line(store: Store, job: Job, ended: Execution | None = None) -> None:
+def _touch_line_of(store: Store, run: Execution, ended: Execution | None) -> None:
+    """Mark the run as touched that may get its turn, because another has ended or moved back."""
+    backfills = own_line_of(run)
+    if backfills is None:
+        touch_first_in_line(store, run.job, ended)
+    else:
+        _give_turn(store, last_leading(backfills, store.level), ended)
+
+
+def touch_first_in_line(store: Store, job: Job, ended: Execution | None = None) -> None:
     """Mark the first in a job's line as touched, because it may have been blocked until now."""
     # A cancel ends the whole line, and searching it for each occurrence would be quadratic.
     # The level decides because the number of touched records sets the pace of retention.
@@ -480,7 +528,7 @@ def withdraw(store: Store, execution: Execution) -> None:
     store.counters.withdrawn += 1
     recurrence.made -= 1
     recurrence.fired -= 1
-    recurrence.live.remove(execution)
+    remove_live(recurrence, execution)
     recurrence.forget_definition(execution.nominal_ms)
     executions.remove(execution)
     store.touched.append(execution)

@@ -3,12 +3,16 @@
 Backfilled runs and catch-up runs keep their place in line: no rule skips them, and they do not
 count as buffered. `model.timetables` has the order of the line.
 
+A backfill costs the schedule no run. So the rule ignores backfilled runs, and the scheduled runs
+that they delay wait in line until the schedule has caught up.
+
 A run waits for those of its name's other rounds that are in its line, and is never skipped for
 them: a timer, or the immediate run of a new subscription, has no later run to make up for it.
 """
 
 # Compiled with mypyc.
 
+from collections.abc import Iterable
 from typing import Final
 
 from timeball.cluster.state.apply import cancellation
@@ -22,17 +26,18 @@ from timeball.cluster.state.model.records import (
     OutcomeKind,
     Recurrence,
 )
-from timeball.cluster.state.model.run_facts import origin_of
+from timeball.cluster.state.model.run_facts import is_backfilled, origin_of
 from timeball.cluster.state.model.timetables import (
     first_in_line,
     is_ahead,
     line_of,
     place_in_line,
+    runs_in_line,
     waits,
 )
 from timeball.cluster.state.model.transitions import TransitionEvent
 from timeball.cluster.state.schema import bounds, feature_levels
-from timeball.cluster.state.schema.definitions import BUFFER_ONE, CANCEL_RUNNING, SKIP
+from timeball.cluster.state.schema.definitions import BUFFER_ALL, BUFFER_ONE, CANCEL_RUNNING, SKIP
 from timeball.cluster.state.store import Store
 
 OVERLAP: Final = "overlap"
@@ -50,7 +55,8 @@ def apply_overlap_rule(store: Store, execution: Execution) -> None:
     # A run that has had a lease, perhaps ahead of its due time, is never skipped for another.
     if recurrence.allows_overlap or execution.state is not _SCHEDULED or execution.token:
         return
-    skip_expired_of(store, recurrence)  # expired occurrences must not block this one
+    # Expired occurrences must not block this one.
+    _skip_expired_if_any(store, recurrence, runs_in_line(recurrence, store.level))
     if execution.state is not _SCHEDULED:
         return
     if recurrence.asked or waits(execution, store.level):  # usually none is triggered or ahead
@@ -62,8 +68,15 @@ def _resolve_overlap(store: Store, recurrence: Recurrence, execution: Execution)
     rule = recurrence.timetable.overlap
     place = place_in_line(execution, store.level)
     job = execution.job
+    if rule in (SKIP, BUFFER_ONE) and _note_delay(store, recurrence, execution):
+        rule = BUFFER_ALL
     # Only `cancel_running` acts on earlier rounds. Under the other rules, a run waits for them.
-    runs = line_of(job, store.level) if rule == CANCEL_RUNNING else recurrence.live.values()
+    if rule == CANCEL_RUNNING:
+        runs = line_of(job, store.level)
+    else:
+        runs = runs_in_line(recurrence, store.level)
+    if store.level >= feature_levels.YIELDING_BACKFILLS:
+        runs = [one for one in runs if not is_backfilled(one)]
     line = sorted(runs, key=lambda one: place_in_line(one, store.level))
     ahead = [other for other in line if place_in_line(other, store.level) < place]
     # A late timetable may create this occurrence in front of a run that was triggered meanwhile.
@@ -72,7 +85,7 @@ def _resolve_overlap(store: Store, recurrence: Recurrence, execution: Execution)
         behind = []
     if not (ahead or behind):
         first = first_in_line(job, store.level)
-        if first is not None and first.job is not job:
+        if first is not None and (first.job is not job or is_backfilled(first)):
             _wait_behind(store, first, [execution])
     elif rule == SKIP:
         skip_occurrence(store, execution, OutcomeKind.SKIPPED, OVERLAP)
@@ -88,6 +101,28 @@ def _resolve_overlap(store: Store, recurrence: Recurrence, execution: Execution)
             skip_occurrence(store, execution, OutcomeKind.SKIPPED, reason)
         elif ahead and store.level >= feature_levels.WAIT_RULES:
             _wait_behind(store, ahead[0], [execution])
+
+
+def _note_delay(store: Store, recurrence: Recurrence, due: Execution) -> bool:
+    """Record and return whether a scheduled run has to wait only because of a backfill.
+
+    Example: an hourly run takes 50 minutes, and a backfilled one is active until 10:40. The run of
+    10:00 then lasts until 11:30, and delays that of 11:00, which delays that of 12:00.
+    """
+    backfills = recurrence.backfills
+    if backfills is None or store.level < feature_levels.YIELDING_BACKFILLS:
+        return False
+    if origin_of(due) is not Origin.TIMETABLE:
+        return False
+    first = first_in_line(due.job, store.level)
+    is_delayed = False
+    if first is not None and first.token:
+        # A run that outlasts its interval would have overlapped anyway, and never catches up.
+        took_ms = store.log_time_ms - first.attempts[0].claimed_ms
+        is_quick = took_ms < due.nominal_ms - backfills.delayed_ms
+        is_delayed = is_backfilled(first) or (first.nominal_ms <= backfills.delayed_ms and is_quick)
+    backfills.delayed_ms = due.nominal_ms if is_delayed else 0
+    return is_delayed
 
 
 def line_up(store: Store, recurrence: Recurrence, runs: list[Execution]) -> None:
@@ -129,8 +164,12 @@ def _wait_behind(store: Store, first: Execution, runs: list[Execution]) -> None:
 
 def skip_expired_of(store: Store, recurrence: Recurrence) -> None:
     """Skip the occurrences of a job that have expired, or will have when they are due."""
+    _skip_expired_if_any(store, recurrence, recurrence.live.values())
+
+
+def _skip_expired_if_any(store: Store, recurrence: Recurrence, among: Iterable[Execution]) -> None:
     live = recurrence.live
-    if any(_will_expire(store, execution) for execution in live.values()):
+    if any(_will_expire(store, execution) for execution in among):
         # Skipping changes `live`, and all nodes must emit the events in the same order.
         for execution in [live[nominal_ms] for nominal_ms in sorted(live)]:
             if _will_expire(store, execution):

@@ -19,6 +19,7 @@ from typing import Final
 
 from timeball.cluster.state.apply import notification_counts
 from timeball.cluster.state.indexes.memory import AUDIT_PART, REQUESTS_PART
+from timeball.cluster.state.model.backfills import trim_ended
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import (
     NO_EXECUTIONS,
@@ -367,6 +368,9 @@ def _drop_execution(store: Store, execution: Execution) -> None:
             # A range could not tell whether a replayed run within it is one of those it counts.
             merge = state is not _DEAD or store.level < SEPARATE_DEAD_RUNS
             record_outcome(job, outcome_of(execution), store.level, store.log_time_ms, merge)
+            store.recharge_schedule(job)
+        if recurrence.backfills is not None:
+            trim_ended(recurrence.backfills, execution, executions)
             store.recharge_schedule(job)
     if not executions and job.state is not _ACTIVE:
         _drop_job(store, job)

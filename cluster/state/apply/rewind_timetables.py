@@ -26,7 +26,7 @@ from timeball.cluster.state.model.records import (
     Recurrence,
     Runs,
 )
-from timeball.cluster.state.model.run_facts import origin_of
+from timeball.cluster.state.model.run_facts import origin_of, time_of
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.timetables import outcome_of
 from timeball.cluster.state.schema.bounds import HISTORY_KEPT
@@ -62,13 +62,13 @@ def rewind_timetable(store: Store, job: Job, from_ms: int, forgotten: list[Execu
     resume_ms = _resume_point(store, job, recurrence, present_ms)
     ran = _runs_in_history(store, job, recurrence, resume_ms)
     for execution in store.executions_of(job):
-        nominal_ms = execution.nominal_ms
+        time_ms = time_of(execution)
         origin = origin_of(execution)
         # A triggered run does not stand for a time of the timetable.
-        if nominal_ms <= resume_ms or origin is Origin.TRIGGER:
+        if time_ms <= resume_ms or origin is Origin.TRIGGER:
             continue
         if execution.token or origin is Origin.BACKFILL:
-            ran.append((nominal_ms, nominal_ms))
+            ran.append((time_ms, time_ms))
         elif execution.state is ExecutionState.SCHEDULED:
             withdraw(store, execution)
         else:

@@ -10,6 +10,7 @@ edits share one `Definition`, in `Recurrence.begun`.
 from msgspec.structs import replace
 
 from timeball.cluster.state.model.records import ExecutionState, Job, Recurrence
+from timeball.cluster.state.model.run_facts import time_of
 from timeball.cluster.state.model.timetables import is_planned
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import feature_levels
@@ -48,9 +49,13 @@ def before_new_times(store: Store, job: Job, recurrence: Recurrence, new: Timeta
     if store.level < feature_levels.DUE_DEFINITIONS:
         return
     before = present_definition(job, store.level)
-    for run in recurrence.live.values():
+    runs = list(recurrence.live.values())
+    if store.level >= feature_levels.REPEATS:
+        # After a backfill, a node that has loaded a snapshot has them in another order.
+        runs.sort(key=lambda one: one.nominal_ms)
+    for run in runs:
         is_due = not is_planned(run, store.log_time_ms)
-        if is_due and not keeps_time(recurrence.timetable, new, run.nominal_ms):
+        if is_due and not keeps_time(recurrence.timetable, new, time_of(run)):
             recurrence.keep_definition(run.nominal_ms, before)
 
 

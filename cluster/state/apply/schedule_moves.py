@@ -12,6 +12,7 @@ from timeball.cluster.state.apply.job_updates import put_job
 from timeball.cluster.state.apply.jobs import create
 from timeball.cluster.state.apply.run_definitions import keeps_time, present_definition
 from timeball.cluster.state.apply.timetables import reset_to_present
+from timeball.cluster.state.model.backfills import backfills_of
 from timeball.cluster.state.model.records import (
     Execution,
     Job,
@@ -19,8 +20,9 @@ from timeball.cluster.state.model.records import (
     Origin,
     OutcomeKind,
     Recurrence,
+    Runs,
 )
-from timeball.cluster.state.model.run_facts import origin_of
+from timeball.cluster.state.model.run_facts import origin_of, time_of
 from timeball.cluster.state.model.schedule_records import copy_record, go_on_from
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import feature_levels
@@ -105,7 +107,14 @@ def _take_waiting_runs(store: Store, old: Job, job: Job, covered_ms: int) -> Non
     store.end_timetable(old)
     source.deleted = True
     passed_over = _times_passed_over(store, job, target)
-    for run in filter(is_movable, store.executions_of(old)):
+    runs = store.executions_of(old)
+    backfills = source.backfills
+    if backfills is not None and backfills.waiting and store.level >= feature_levels.REPEATS:
+        backfills_of(target).at_once = backfills.at_once
+        backfills_of(target).latest_ms = backfills.latest_ms
+        target.triggered_ms = max(target.triggered_ms, source.triggered_ms)
+        runs.sort(key=time_of)
+    for run in filter(is_movable, runs):
         origin = origin_of(run)
         at_ms = run.nominal_ms
         # The new job runs the times after its creation itself, so those would otherwise run twice.
@@ -118,8 +127,18 @@ def _take_waiting_runs(store: Store, old: Job, job: Job, covered_ms: int) -> Non
             else:
                 target.set_origin(run.nominal_ms, origin)
             _keep_definition(store, old, job, at_ms)
-            add_execution(store, job, run.nominal_ms, run.due_ms, store.number_occurrence())
+            add_execution(
+                store,
+                job,
+                at_ms,
+                due_ms=run.due_ms,
+                sequence=store.number_occurrence(),
+                in_order=False,
+                repeats_ms=0 if run.table is None else run.table.repeats_ms,
+            )
         skip_occurrence(store, run, OutcomeKind.SKIPPED, MOVED)
+    assert isinstance(job.executions, Runs)
+    job.executions.sort()
     if old.state is JobState.ACTIVE:
         complete_if_idle(store, old)
 

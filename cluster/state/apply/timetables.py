@@ -1,4 +1,4 @@
-"""Operations on recurring jobs: advance, pause, resume, skip, park, trigger and backfill.
+"""Operations on recurring jobs: advance, pause, resume, skip, park and trigger.
 
 The overlap rule is applied to each occurrence once, in the step at its due time. A step's entry
 therefore never has a log time earlier than the time at which the leader planned it, even if the
@@ -25,10 +25,9 @@ from timeball.cluster.state.apply.executions import (
     withdraw,
 )
 from timeball.cluster.state.apply.overlap import apply_overlap_rule, line_up
-from timeball.cluster.state.apply.retention import delete_finished
 from timeball.cluster.state.indexes.dedup import RememberedRequest
+from timeball.cluster.state.model.backfills import affects_health
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.previous_success import recall_successes
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
@@ -43,7 +42,7 @@ from timeball.cluster.state.model.run_facts import origin_of
 from timeball.cluster.state.model.schedule_history import record_outcome
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES
 from timeball.cluster.state.model.task_schedules import FAILURE
-from timeball.cluster.state.model.timetables import is_planned, was_skipped
+from timeball.cluster.state.model.timetables import is_planned
 from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.operations import (
@@ -51,7 +50,6 @@ from timeball.cluster.state.schema.operations import (
     AdjustTimetables,
     Advance,
     AdvanceTimetables,
-    BackfillJob,
     OccurrenceOutcome,
     ParkTimetables,
     PauseJob,
@@ -62,7 +60,6 @@ from timeball.cluster.state.schema.operations import (
 )
 from timeball.cluster.state.schema.results import (
     AdvanceResult,
-    Backfilled,
     Changed,
     ChangeStatus,
     Triggered,
@@ -135,6 +132,11 @@ def _advance(store: Store, item: _Step) -> AdvanceResult:
     came_due = _create_occurrences(store, job, item)
     if item.outcomes:
         _record_outcomes(store, job, recurrence, item)
+    backfills = recurrence.backfills
+    if backfills is not None and came_due and store.level >= feature_levels.YIELDING_BACKFILLS:
+        backfills.latest_ms = 0
+        if backfills.waiting:
+            store.touched.extend(came_due)  # they have just passed those
     if item.caught_up and store.level >= feature_levels.WAITING_CATCH_UP:
         line_up(store, recurrence, came_due)
     else:
@@ -202,12 +204,19 @@ def _skip_if_full(store: Store, recurrence: Recurrence, came_due: list[Execution
     for execution in reversed(came_due):
         # Beyond the whole budget, a schedule keeps only a due run and its next one.
         allowed = _WAITING_IN_FULL_QUEUE if store.memory.fits(0) else 2
-        if len(recurrence.live) <= allowed:
+        if _own_run_count(store, recurrence) <= allowed:
             return
         if budget.refusal(store, execution.job.queue, 1, EXECUTION_BYTES) is None:
             return
         if execution.state is _SCHEDULED:
             skip_occurrence(store, execution, OutcomeKind.SKIPPED, QUEUE_FULL)
+
+
+def _own_run_count(store: Store, recurrence: Recurrence) -> int:
+    """Count the unfinished runs, except the backfilled ones, which must cause no skip."""
+    if recurrence.backfills is None or store.level < feature_levels.YIELDING_BACKFILLS:
+        return len(recurrence.live)
+    return len(recurrence.backfills.others)
 
 
 def _create_occurrences(store: Store, job: Job, item: _Step) -> list[Execution]:
@@ -235,6 +244,9 @@ def _create_occurrences(store: Store, job: Job, item: _Step) -> list[Execution]:
             continue
         recurrence.made += 1
         recurrence.fired += 1
+        # A backfill in a pause may have run the time, and that run may have left memory.
+        if recurrence.backfills is not None and nominal_ms in recurrence.backfills.ended:
+            continue
         present = executions.get(nominal_ms)
         if present is None:
             due_ms = min(nominal_ms + recurrence.offset_ms, bounds.MAX_TIME_MS)
@@ -456,6 +468,8 @@ def died(store: Store, execution: Execution) -> None:
     recurrence = job.recurrence
     if recurrence is None or not recurrence.timetable.pause_on_failure:
         return
+    if not affects_health(execution, store.level):
+        return
     # A timed pause becomes a lasting one. A stopped schedule must not return without the pause.
     if recurrence.moves or job.timetable_advances or (recurrence.stopped and not recurrence.ended):
         _pause(store, job, recurrence, FAILURE)
@@ -573,7 +587,8 @@ def trigger_job(store: Store, operation: TriggerJob) -> Triggered:
         nominal_ms += 1
     if store.level >= feature_levels.DISTINCT_TRIGGERS:
         recurrence.triggered_ms = nominal_ms
-    execution = _add_requested(store, job, recurrence, nominal_ms, Origin.TRIGGER)
+    recurrence.set_origin(nominal_ms, Origin.TRIGGER)
+    execution = add_execution(store, job, nominal_ms, nominal_ms, store.number_occurrence())
     apply_overlap_rule(store, execution)
     if request_id:
         answer = [Created(CreateStatus.CREATED, job.id, nominal_ms)]
@@ -581,61 +596,6 @@ def trigger_job(store: Store, operation: TriggerJob) -> Triggered:
     skipped = execution.state is ExecutionState.SKIPPED
     status = TriggerStatus.SKIPPED if skipped else TriggerStatus.CREATED
     return Triggered(status, nominal_ms)
-
-
-def backfill_job(store: Store, operation: BackfillJob) -> Backfilled:
-    """Create the given past occurrences that do not exist, or were skipped."""
-    job = store.job_to_change(operation.job)
-    recurrence = None if job is None else job.recurrence
-    if job is None:
-        return Backfilled(ChangeStatus.UNKNOWN)
-    if recurrence is None:
-        return Backfilled(ChangeStatus.NOT_RECURRING)
-    if job.state is not JobState.ACTIVE:
-        return Backfilled(ChangeStatus.ENDED)
-    # The leader has computed the times from that version's timetable.
-    if job.version != operation.version:
-        return Backfilled(ChangeStatus.OTHER_VERSION)
-    nominals = operation.nominals
-    if len(nominals) > bounds.MAX_OCCURRENCES_PER_ADVANCE or not all(
-        0 <= nominal_ms <= store.log_time_ms for nominal_ms in nominals
-    ):
-        return Backfilled(ChangeStatus.INVALID)
-    if store.backlog + len(nominals) > store.settings.max_pending:
-        return Backfilled(ChangeStatus.FULL)
-    refusal = budget.refusal(store, job.queue, len(nominals), len(nominals) * EXECUTION_BYTES)
-    if refusal is not None:
-        return Backfilled(refusal)
-    assert isinstance(job.executions, Runs)
-    if store.level >= feature_levels.BACKFILLED_SKIPS:
-        runs = [job.executions.get(nominal_ms) for nominal_ms in sorted(set(nominals))]
-        # A job has one execution for each time. The history of the schedule keeps the skip.
-        delete_finished(store, [run for run in runs if run is not None and was_skipped(run)])
-    created: list[int] = []
-    existing: list[int] = []
-    for nominal_ms in nominals:
-        if nominal_ms in job.executions:
-            existing.append(nominal_ms)
-        else:
-            _add_requested(store, job, recurrence, nominal_ms, Origin.BACKFILL)
-            created.append(nominal_ms)
-    job.executions.sort()  # once: a sort for each would stall every node
-    if store.level >= feature_levels.PREVIOUS_SUCCESS:
-        # A backfilled run may follow an older success than those that the schedule has kept at
-        # hand.
-        recall_successes(job)
-    return Backfilled(ChangeStatus.CHANGED, created, existing)
-
-
-def _add_requested(
-    store: Store, job: Job, recurrence: Recurrence, nominal_ms: int, origin: Origin
-) -> Execution:
-    """Create a triggered or backfilled occurrence, due at once."""
-    recurrence.set_origin(nominal_ms, origin)
-    due_ms = max(nominal_ms, store.log_time_ms)
-    sequence = store.number_occurrence()
-    in_order = origin is not Origin.BACKFILL
-    return add_execution(store, job, nominal_ms, due_ms, sequence, in_order=in_order)
 
 
 def catch_up_available(store: Store, now_ms: int) -> int:

@@ -124,7 +124,7 @@ def waits_of(store: Store, execution: Execution) -> Iterator[Wait]:
     if turn is WaitKind.DEBOUNCE:
         yield Wait(turn, store.debounced.blocker_of(execution))
     elif turn is WaitKind.OVERLAP:
-        yield Wait(turn, timetables.first_in_line(execution.job, store.level))
+        yield from (Wait(turn, one) for one in timetables.blockers_of(execution, store.level))
     else:  # a predecessor is stored like a call
         yield from (wait_of(store, call) for call in pending_calls(execution))
 

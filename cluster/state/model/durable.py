@@ -57,6 +57,7 @@ _LEVEL_12_FIELDS = 21
 _LEVEL_13_FIELDS: Final = 23
 _LEVEL_14_FIELDS: Final = 26
 _LEVEL_16_FIELDS: Final = 31
+_LEVEL_23_FIELDS: Final = 32
 _LEVEL_7_CHECKPOINT_FIELDS: Final = 12
 _PENDING: Final = CheckpointStatus.PENDING
 
@@ -166,6 +167,8 @@ class ExecutionTable:
         self.replay_scope: Scope = ()
         """Set if its parent was replayed while it was stopping: the queues of that replay."""
         self.parked: Parked | None = None
+        self.repeats_ms = 0
+        """The time of its schedule that it runs again (0: none); see `model.backfills`."""
 
     def stored(self) -> TableRecord:
         """Return the stored form. Later changes do not affect it."""
@@ -202,6 +205,7 @@ class ExecutionTable:
             self.may_exceed_quotas,
             self.replay_scope,
             self.parked,
+            self.repeats_ms,
         )
 
     def stored_fields(self) -> tuple[object, ...]:
@@ -215,8 +219,10 @@ class ExecutionTable:
         messages = [one if one.by_key else astuple(one)[:-1] for one in messages]
         checkpoints = [_stored_checkpoint(one) for one in checkpoints]
         fields = (generation, checkpoints, messages, *rest)
-        if any(fields[_LEVEL_16_FIELDS:]):
+        if any(fields[_LEVEL_23_FIELDS:]):
             return fields
+        if any(fields[_LEVEL_16_FIELDS:]):
+            return fields[:_LEVEL_23_FIELDS]
         if any(fields[_LEVEL_13_FIELDS:]):
             return fields[
                 : _LEVEL_16_FIELDS if any(fields[_LEVEL_14_FIELDS:]) else _LEVEL_14_FIELDS
@@ -266,6 +272,7 @@ class ExecutionTable:
         table.may_exceed_quotas = record.may_exceed_quotas
         table.replay_scope = record.replay_scope
         table.parked = record.parked
+        table.repeats_ms = record.repeats_ms
         return table
 
     def rewind(self, now_ms: int) -> None:

@@ -1,4 +1,4 @@
-"""A run's previous success: the nominal time of its schedule's latest earlier run that succeeded.
+"""A run's previous success: the latest earlier time of its schedule that has had a successful run.
 
 It is fixed when the run is first leased, so that every attempt and replay covers the same period.
 
@@ -10,6 +10,7 @@ same. A run that is created in the past, as by a backfill, needs `recall_success
 # Compiled with mypyc.
 
 from bisect import bisect_left
+from collections.abc import Sequence
 from typing import Final
 
 from timeball.cluster.state.model.records import (
@@ -20,6 +21,7 @@ from timeball.cluster.state.model.records import (
     Recurrence,
     Runs,
 )
+from timeball.cluster.state.model.run_facts import time_of
 
 _SUCCEEDED: Final = ExecutionState.SUCCEEDED
 _SUCCEEDED_IN_HISTORY: Final = (OutcomeKind.FIRED, "succeeded")
@@ -38,7 +40,7 @@ def begin_run(recurrence: Recurrence, execution: Execution) -> None:
     if recurrence.succeeded_ms and not recurrence.successes:  # before feature level 18
         recall_successes(execution.job)
     # Runs may overlap or be backfilled, so the latest success may be later than this run.
-    earlier = bisect_left(recurrence.successes, execution.nominal_ms)
+    earlier = bisect_left(recurrence.successes, time_of(execution))
     if earlier:
         recurrence.set_previous(execution.nominal_ms, recurrence.successes[earlier - 1])
 
@@ -55,13 +57,16 @@ def add_success(recurrence: Recurrence, nominal_ms: int) -> None:
         recurrence.successes = _needed(recurrence, successes)
 
 
-def recall_successes(job: Job) -> None:
-    """Add the successes that the job's kept runs and its history show, where they are needed."""
+def recall_successes(job: Job, supplied: Sequence[int] = ()) -> None:
+    """Add the successes that the job shows, or that the leader supplies, where they are needed."""
     recurrence = job.recurrence
     executions = job.executions
     assert recurrence is not None
     assert isinstance(executions, Runs)
-    known = [one.nominal_ms for one in executions.values() if one.state is _SUCCEEDED]
+    known = [time_of(one) for one in executions.values() if one.state is _SUCCEEDED]
+    known += supplied
+    if recurrence.backfills is not None:
+        known += [time_ms for time_ms, x in recurrence.backfills.ended.items() if x.has_succeeded]
     for outcome in recurrence.history:
         if (outcome.kind, outcome.reason) == _SUCCEEDED_IN_HISTORY:
             # An entry of the history merges consecutive runs, and keeps only the times at its two
@@ -72,7 +77,7 @@ def recall_successes(job: Job) -> None:
 
 def _needed(recurrence: Recurrence, successes: list[int]) -> list[int]:
     # A run that has had a lease needs no entry: `begin_run` has stored its previous success.
-    times = [one.nominal_ms for one in recurrence.live.values() if one.tries is None]
+    times = [time_of(one) for one in recurrence.live.values() if one.tries is None]
     times.append(recurrence.planned_ms + 1)
     if successes and successes[-1] < min(times):  # as usual
         return [successes[-1]]

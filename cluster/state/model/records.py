@@ -416,6 +416,67 @@ class Origin(enum.IntEnum):
     BACKFILL = 2
 
 
+EndedRun: Any = layout(
+    __name__,
+    "EndedRun",
+    ("nominal_ms", "int"),
+    ("state", "ExecutionState"),
+    ("has_succeeded", "bool"),  # this run, or an earlier backfilled one of its time
+)
+BackfillsRecord: Any = layout(
+    __name__,
+    "BackfillsRecord",
+    ("at_once", "int"),
+    ("latest_ms", "int"),
+    ("delayed_ms", "int"),
+    ("ended", "dict[int, EndedRun]"),
+)
+
+
+@mypyc_attr(acyclic=True)
+class Backfills:
+    """What a schedule needs once it has had a backfill; see `model.backfills`.
+
+    Each run in `Recurrence.live` is in exactly one of `others`, `begun` and `waiting`. These are
+    derived, so that no rule has to read all the runs of a long backfill.
+    """
+
+    __slots__ = slots(BackfillsRecord, "begun", "others", "repeats", "waiting")
+
+    def __init__(self) -> None:
+        self.at_once = 0
+        """How many backfilled runs may be active in a line of their own; 0 for no such line."""
+        self.latest_ms = 0
+        """A backfilled time that is the schedule's latest; 0 once a later run has come due."""
+        self.delayed_ms = 0
+        """The nominal time of the latest run that a backfill has delayed; see `apply.overlap`."""
+        self.ended: dict[int, EndedRun] = {}
+        """For each backfilled time, the run that has ended last. The oldest entry is the first."""
+        self.others: dict[int, Execution] = {}
+        """The scheduled and triggered runs, by nominal time."""
+        self.begun: dict[int, Execution] = {}
+        """The backfilled runs that have had a lease, by nominal time."""
+        self.waiting: list[Execution] = []
+        """The other backfilled runs, in the order of their turns."""
+        self.repeats: dict[int, list[Execution]] = {}
+        """The unfinished repeats of each time. Only a replay gives a time several."""
+
+    def stored(self) -> BackfillsRecord | None:
+        """Return None while the stored fields have their defaults, as they do below level 24."""
+        if self.at_once or self.latest_ms or self.delayed_ms or self.ended:
+            return BackfillsRecord(self.at_once, self.latest_ms, self.delayed_ms, self.ended)
+        return None
+
+    @staticmethod
+    def from_record(record: BackfillsRecord) -> Backfills:
+        backfills = Backfills()
+        backfills.at_once = record.at_once
+        backfills.latest_ms = record.latest_ms
+        backfills.delayed_ms = record.delayed_ms
+        backfills.ended = record.ended
+        return backfills
+
+
 RecurrenceRecord: Any = layout(
     __name__,
     "RecurrenceRecord",
@@ -452,6 +513,8 @@ RecurrenceRecord: Any = layout(
     ("triggered_ms", "int", 0),
     ("known_ms", "int", 0),
     ("former", "list[FormerTimetable]", []),
+    ("failed_ms", "int", 0),  # feature level 24
+    ("backfills", "BackfillsRecord | None", None),
 )
 NO_IMMEDIATE_RUN: Final = -1
 RunDetails = tuple[Origin | None, Definition | None, int | None]
@@ -549,7 +612,7 @@ class Recurrence:
         self.caught_up_ms = 0
         """The nominal time of the latest catch-up run; see `apply.overlap`."""
         self.triggered_ms = 0
-        """The nominal time of the latest triggered run."""
+        """The nominal time of the latest triggered run, or repeat."""
         self.live = Runs()
         """Executions that have not ended; derived from the records."""
         self.rounds = NO_ROUNDS
@@ -571,6 +634,9 @@ class Recurrence:
         """The log time at which a run last succeeded (0: none has since feature level 6)."""
         self.failures = 0
         """Runs that have died or missed their deadline since then."""
+        self.failed_ms = 0
+        """The latest scheduled time among those. The success of an earlier time clears nothing."""
+        self.backfills: Backfills | None = None
         self.successes: list[int] = _EMPTY_LIST
         """Sorted nominal times of successes that a run may yet follow (see `previous_success`)."""
         self.previous: dict[int, int] = _EMPTY_DICT
@@ -663,7 +729,9 @@ class Recurrence:
         previous: dict[int, int],
         has_past: bool,
     ) -> tuple[Any, ...]:
-        has_newest = has_past and bool(self.known_ms or self.former)
+        backfills = self.backfills.stored() if has_past and self.backfills is not None else None
+        has_level_24 = has_past and (self.failed_ms > 0 or backfills is not None)
+        has_newest = has_level_24 or (has_past and bool(self.known_ms or self.former))
         fields: tuple[Any, ...] = (
             self.timetable,
             self.planned_ms,
@@ -702,7 +770,8 @@ class Recurrence:
             newer = (self.caught_up_ms, self.resume_ms, self.skips, self.skipping_ms)
             fields = (*fields, self.deleted, *newer, self.immediate_ms, self.resumed_ms)
             if has_newest:
-                return (*fields, self.stopped, self.triggered_ms, self.known_ms, self.former)
+                fields = (*fields, self.stopped, self.triggered_ms, self.known_ms, self.former)
+                return (*fields, self.failed_ms, backfills) if has_level_24 else fields
             is_newest = self.stopped or self.triggered_ms
             return (*fields, self.stopped, self.triggered_ms) if is_newest else fields
         if self.deleted:
@@ -737,6 +806,9 @@ class Recurrence:
         recurrence.ran_early = record.ran_early or _EMPTY_LIST
         recurrence.succeeded_ms = record.succeeded_ms
         recurrence.failures = record.failures
+        recurrence.failed_ms = record.failed_ms
+        if record.backfills is not None:
+            recurrence.backfills = Backfills.from_record(record.backfills)
         recurrence.successes = record.successes or _EMPTY_LIST
         recurrence.previous = record.previous or _EMPTY_DICT
         recurrence.deleted = record.deleted
@@ -910,6 +982,10 @@ class Job:
             recurrence.triggered_ms = min(recurrence.triggered_ms, now_ms)
             recurrence.immediate_ms = min(recurrence.immediate_ms, now_ms)
             recurrence.succeeded_ms = min(recurrence.succeeded_ms, now_ms)
+            recurrence.failed_ms = min(recurrence.failed_ms, now_ms)
+            if (backfills := recurrence.backfills) is not None:
+                backfills.latest_ms = min(backfills.latest_ms, now_ms)
+                backfills.delayed_ms = min(backfills.delayed_ms, now_ms)
 
     @property
     def partition(self) -> str:

@@ -20,6 +20,7 @@ from timeball.cluster.state.schema.named_limits import PER_TENANT, Uses, for_ten
 _DEAD: Final = ExecutionState.DEAD
 _CANCELLED: Final = ExecutionState.CANCELLED
 _TIMETABLE: Final = Origin.TIMETABLE
+_BACKFILL: Final = Origin.BACKFILL
 
 
 def run_details(execution: Execution) -> RunDetails:
@@ -123,3 +124,14 @@ def origin_of(execution: Execution) -> Origin:
     if recurrence is None or not recurrence.asked:
         return _TIMETABLE
     return recurrence.asked.get(execution.nominal_ms, _TIMETABLE)
+
+
+def is_backfilled(execution: Execution) -> bool:
+    """Return whether a backfill has created an execution."""
+    return origin_of(execution) is _BACKFILL
+
+
+def time_of(run: Execution) -> int:
+    """Return the time that a schedule's run is for. Only a repeat's is not its nominal time."""
+    table = run.table
+    return run.nominal_ms if table is None else table.repeats_ms or run.nominal_ms

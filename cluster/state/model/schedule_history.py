@@ -12,7 +12,7 @@ a feature level below 23 has recorded. All-time totals are counted in `Recurrenc
 
 from timeball.cluster.state.model.records import Job, Recurrence, Runs
 from timeball.cluster.state.schema.bounds import FORMER_TIMETABLES_KEPT, HISTORY_KEPT
-from timeball.cluster.state.schema.definitions import FormerTimetable
+from timeball.cluster.state.schema.definitions import FormerTimetable, Timetable
 from timeball.cluster.state.schema.feature_levels import EXACT_HISTORY
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 
@@ -25,6 +25,16 @@ def known_since(job: Job, now_ms: int) -> int:
         return recurrence.known_ms
     # Either nothing has had to be recorded yet, or an earlier feature level has recorded it.
     return 1 if job.version == 1 and not recurrence.history else now_ms
+
+
+def planner_of(recurrence: Recurrence, entry: OccurrenceOutcome) -> Timetable | None:
+    """Return the timetable for whose times an entry stands; None if that is not known."""
+    if not 0 < recurrence.known_ms < entry.first_ms:
+        return None
+    for former in recurrence.former:
+        if entry.last_ms <= former.planned_ms:
+            return former.timetable
+    return recurrence.timetable
 
 
 def begin_recording(job: Job, level: int, now_ms: int) -> None:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.model.previous_success import previous_success_of
 from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.run_facts import time_of
 from timeball.cluster.state.model.timetables import time_zone_of
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import NewJob, Scheduled
@@ -21,7 +22,7 @@ def scheduled_of(execution: Execution) -> Scheduled | None:
     """Return None for an execution that is no run of a schedule, and has no time from one."""
     if execution.job.recurrence is None:
         return execution.job.options.scheduled
-    return Scheduled(execution.nominal_ms, time_zone_of(execution), previous_success_of(execution))
+    return Scheduled(time_of(execution), time_zone_of(execution), previous_success_of(execution))
 
 
 def with_scheduled(new: NewJob, scheduled: Scheduled | None, level: int) -> NewJob:

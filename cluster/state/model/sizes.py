@@ -41,6 +41,7 @@ EXECUTION_BYTES: Final = 450
 """Includes the first attempt, so that leasing accepted work needs no further room."""
 _OUTCOME: Final = 200
 """One entry of a schedule's history."""
+_BACKFILLED_TIME: Final = 200
 _ATTEMPT: Final = 200
 _SCHEDULE: Final = 1_500
 _DEADLINE: Final = 600
@@ -213,8 +214,10 @@ def is_small(timetable: Timetable) -> bool:
 
 
 def past_bytes(recurrence: Recurrence) -> int:
-    """Return the size of a schedule's history and of its former timetables."""
+    """Return the size of a schedule's history, backfilled times and former timetables."""
     size = _OUTCOME * len(recurrence.history)
+    if recurrence.backfills is not None:
+        size += _BACKFILLED_TIME * len(recurrence.backfills.ended)
     for former in recurrence.former:
         size += 2 * _STRUCT + _timetable_bytes(former.timetable)
     return size

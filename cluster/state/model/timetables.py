@@ -5,6 +5,9 @@ a line: leased ones first, then suspended ones, then those waiting for a retry, 
 time. Among those that are not leased, any that hold their concurrency key come first, because the
 others need that key. Unless the overlap rule is `allow`, only the first in line may be leased.
 
+A backfilled run that has not begun yields to the runs that have come due. With `at_once`, the
+backfilled runs have a line of their own instead, in which that many may be leased.
+
 A line also has the leased runs of the other jobs of its name (see `indexes.rounds`), except of
 those that allow overlap. So a returning customer's bill waits while the ended schedule's last run
 is running, but not while it sleeps or waits for a retry. The timers of a name that have not begun
@@ -18,6 +21,7 @@ from typing import Final
 
 from timeball.cluster.state.model.expiry import EXPIRED
 from timeball.cluster.state.model.records import (
+    Backfills,
     Execution,
     ExecutionState,
     Job,
@@ -25,25 +29,85 @@ from timeball.cluster.state.model.records import (
     OutcomeKind,
     Recurrence,
 )
-from timeball.cluster.state.model.run_facts import origin_of
+from timeball.cluster.state.model.run_facts import is_backfilled, origin_of
 from timeball.cluster.state.model.schedule_migration import immediate_ms_of
-from timeball.cluster.state.schema.feature_levels import KEY_HOLDERS_FIRST, PUNCTUAL_TIMERS, ROUNDS
+from timeball.cluster.state.schema.feature_levels import (
+    KEY_HOLDERS_FIRST,
+    PUNCTUAL_TIMERS,
+    ROUNDS,
+    YIELDING_BACKFILLS,
+)
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 
 _SCHEDULED: Final = ExecutionState.SCHEDULED
 _SKIPPED: Final = ExecutionState.SKIPPED
 _FIRED: Final = OutcomeKind.FIRED
+_BACKFILL_RANK: Final = 7
+"""Above the other ranks of `place_in_line`."""
 _STATE_NAMES: Final = [state.name.lower() for state in ExecutionState]
 
 
 def waits(execution: Execution, level: int) -> bool:
     """Return whether a scheduled occurrence is blocked by another in its line."""
     recurrence = execution.job.recurrence
-    if recurrence is None or recurrence.allows_overlap:
+    if recurrence is None:
+        return False
+    if recurrence.backfills is not None and own_line_of(execution) is not None:
+        return _waits_in_own_line(recurrence.backfills, execution, level)
+    if recurrence.allows_overlap:
         return False
     if len(recurrence.live) <= 1 and not shares_line(recurrence, level):
         return False
     return any(is_ahead(other, execution, level) for other in line_of(execution.job, level))
+
+
+def own_line_of(run: Execution) -> Backfills | None:
+    """Return the line of a backfilled run with `at_once`; None for any other execution."""
+    recurrence = run.job.recurrence
+    backfills = None if recurrence is None else recurrence.backfills
+    if backfills is not None and backfills.at_once and is_backfilled(run):
+        return backfills
+    return None
+
+
+def _waits_in_own_line(backfills: Backfills, run: Execution, level: int) -> bool:
+    if run.token and len(backfills.begun) <= backfills.at_once:  # as usual; this saves a sort
+        return False
+    last = last_leading(backfills, level)
+    return last is not None and is_ahead(last, run, level)
+
+
+def leading_backfills(backfills: Backfills, level: int) -> list[Execution]:
+    """Return the runs that may be leased, or are, in a backfill's own line, in their order."""
+    begun = sorted(backfills.begun.values(), key=lambda one: place_in_line(one, level))
+    return (begun + backfills.waiting[: backfills.at_once])[: backfills.at_once]
+
+
+def last_leading(backfills: Backfills, level: int) -> Execution | None:
+    """Return the run in the last of those places; None if that is free."""
+    not_begun = backfills.at_once - len(backfills.begun)
+    if not_begun <= 0:
+        return leading_backfills(backfills, level)[-1]
+    return backfills.waiting[not_begun - 1] if not_begun <= len(backfills.waiting) else None
+
+
+def blockers_of(waiting: Execution, level: int) -> list[Execution]:
+    """Return the runs of which one must end, before the line of a run that `waits` moves."""
+    backfills = own_line_of(waiting)
+    if backfills is not None:
+        return leading_backfills(backfills, level)
+    first = first_in_line(waiting.job, level)
+    return [] if first is None else [first]
+
+
+def runs_in_line(recurrence: Recurrence, level: int) -> Iterable[Execution]:
+    """Return a job's runs in its schedule's line. The first waiting backfill stands for all."""
+    backfills = recurrence.backfills
+    if backfills is None or level < YIELDING_BACKFILLS:
+        return recurrence.live.values()
+    if backfills.at_once:
+        return backfills.others.values()
+    return [*backfills.begun.values(), *backfills.others.values(), *backfills.waiting[:1]]
 
 
 def shares_line(recurrence: Recurrence, level: int) -> bool:
@@ -62,17 +126,17 @@ def is_in_series(job: Job, level: int) -> bool:
 
 
 def line_of(job: Job, level: int) -> Iterable[Execution]:
-    """Return the unfinished runs in the line of a job that does not allow overlap, unsorted."""
+    """Like `runs_in_line`, with those of other rounds, for a job that does not allow overlap."""
     recurrence = job.recurrence
     assert recurrence is not None
     if not shares_line(recurrence, level):
-        return recurrence.live.values()
+        return runs_in_line(recurrence, level)
     line: list[Execution] = []
     has_series = is_in_series(job, level)
     for other in recurrence.rounds:
         if other.recurrence is None or other.recurrence.allows_overlap:
             continue
-        runs = other.recurrence.live.values()
+        runs = runs_in_line(other.recurrence, level)
         if other is job or (has_series and is_in_series(other, level)):
             line += runs
         else:
@@ -123,6 +187,14 @@ def is_ahead(one: Execution, other: Execution, level: int) -> bool:
 
 def place_in_line(execution: Execution, level: int) -> tuple[int, int, int, int]:
     """Return an execution's sort key in the line. It is unique within a job."""
+    recurrence = execution.job.recurrence
+    backfills = None if recurrence is None else recurrence.backfills
+    if backfills is not None and not execution.token and level >= YIELDING_BACKFILLS:
+        if is_backfilled(execution):
+            return _BACKFILL_RANK, 0, execution.sequence, execution.nominal_ms
+        # Behind the run that is yet to come, a backfill would never start.
+        if backfills.waiting and _is_upcoming(execution):
+            return _BACKFILL_RANK + 1, execution.due_ms, execution.sequence, execution.nominal_ms
     # A run that has begun keeps its turn while it waits, or a later run would overlap with it.
     if execution.resumes:
         began = 1
@@ -135,6 +207,14 @@ def place_in_line(execution: Execution, level: int) -> tuple[int, int, int, int]
         began += 3
     rank = began if execution.state is _SCHEDULED else 0
     return rank, execution.due_ms, execution.sequence, execution.nominal_ms
+
+
+def _is_upcoming(run: Execution) -> bool:
+    """Unlike `is_planned`, this changes only with the timetable's step, which touches the run."""
+    recurrence = run.job.recurrence
+    assert recurrence is not None
+    is_next = run.nominal_ms == recurrence.planned_ms > recurrence.passed_ms
+    return is_next and not recurrence.ended and origin_of(run) is Origin.TIMETABLE
 
 
 def was_ahead(ended: Execution, waiting: Execution) -> bool:

@@ -87,6 +87,9 @@ HISTORY_KEPT: Final = 100
 """Entries in a recurring job's timetable history."""
 FORMER_TIMETABLES_KEPT: Final = 10
 """Timetables that a recurring job remembers, after edits have replaced them."""
+BACKFILLED_TIMES_KEPT: Final = 1_000
+"""Backfilled times whose latest run a recurring job remembers, after that has left memory."""
+MAX_BACKFILLS_AT_ONCE: Final = 1_000
 MAX_BUFFERED: Final = 1_000
 """Runs of one job that wait for their turn under the overlap rule `buffer_all`."""
 MAX_SKIPS: Final = 100

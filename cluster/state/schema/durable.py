@@ -334,6 +334,8 @@ class TableRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     replay_scope: tuple[str, ...] = ()  # its parent was replayed while it was still stopping
     # Feature level 23:
     parked: Parked | None = None
+    # Feature level 24:
+    repeats_ms: int = 0  # the time of its schedule that it runs again
 
 
 class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):

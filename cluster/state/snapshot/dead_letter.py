@@ -99,6 +99,8 @@ def encode_letter(record: JobRecord, execution: Execution, ended: Job | None) ->
 def _as_ended(record: JobRecord, job: Job) -> JobRecord:
     # The run's own row has the job as it was at that time, and it may have been edited since.
     fields = {name: getattr(job.recurrence, name) for name in RecurrenceRecord.__struct_fields__}
+    if fields["backfills"] is not None:
+        fields["backfills"] = fields["backfills"].stored()
     return replace(
         record,
         payload=job.payload,

@@ -9,6 +9,7 @@ import msgspec
 from timeball.cluster.state.apply.jobs import shared_policy
 from timeball.cluster.state.indexes.idempotency_keys import UNTIL_ENDED, IdempotencyKey, key_name
 from timeball.cluster.state.model.attempts import Outcome
+from timeball.cluster.state.model.backfills import add_live
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.records import (
     NO_EXECUTIONS,
@@ -148,7 +149,7 @@ class JobLoader:
         execution = self._execution(job, record)
         job.executions.add(execution)
         if execution.state not in TERMINAL:
-            job.recurrence.live.add(execution)
+            add_live(job.recurrence, execution)
 
     def _execution(self, job: Job, record: ExecutionRecord) -> Execution:
         execution = Execution.from_record(record, job)

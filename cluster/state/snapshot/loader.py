@@ -381,6 +381,7 @@ def dismantle(store: Store) -> Iterator[None]:
                 job.executions = NO_EXECUTIONS
                 if job.recurrence is not None:
                     job.recurrence.live.clear()
+                    job.recurrence.backfills = None
                     store.rounds.take(job.recurrence.name)
                 if job.idempotency_key:
                     store.keys.release(job.id)

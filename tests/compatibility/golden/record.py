@@ -791,6 +791,27 @@ class Recorder:
         append(operations.Expire([(*name, copy.token, True)]), operations.Replay([(*name, 0)]))
         assert copy.job.timeout_ms == 60_000
 
+    def record_repeats(self) -> None:
+        """Append a backfill with its own line, whose first time fails and is then repeated."""
+
+        def append(*chosen: AnyOperation) -> None:
+            self.apply(self.entries[-1][0] + 1, list(chosen))
+
+        append(SetBudget(Budget()), Lead("a", ClusterSettings()))
+        now_ms = self.machine.log_time_ms
+        timetable = Timetable((Every(60_000, now_ms),), overlap="skip")
+        append(CreateJobs("", [NewJob("repeats", b"\x01", now_ms + 60_000, timetable=timetable)]))
+        job = self.machine.list_executions(queue="repeats", limit=1).items[0].job
+        times = [now_ms - 180_000, now_ms - 120_000, now_ms - 60_000]
+        append(BackfillJob(job.id, job.version, times, at_once=2, latest_ms=times[0]))
+        append(Claim("w0", "", 60_000, [(job.id, time_ms) for time_ms in times]))
+        runs = self.machine.executions_of(job)
+        assert [one.token > 0 for one in runs] == [True, True, False, False]
+        append(Fail([Failure(job.id, times[0], runs[0].token, "E", non_retryable=True)]))
+        repeat = (times[0], now_ms + 1)
+        append(BackfillJob(job.id, job.version, [], [repeat], successes=[now_ms - 240_000]))
+        assert self.machine.execution(job.id, now_ms + 1) is not None
+
     def record_kept_arguments(self) -> None:
         """Append a run of a schedule that ends with a checkpoint. Retention must not follow it."""
 
@@ -1486,6 +1507,7 @@ def main() -> None:
     recorder.record_reactions()
     recorder.record_parking()
     recorder.record_longer_timeouts()
+    recorder.record_repeats()
     recorder.record_kept_arguments()
     recorder.record_rounds()
     recorder.record_erasures()

@@ -388,8 +388,8 @@ async def test_limits_and_backfills_claim_no_success_that_they_lack(admin, scene
     await expect(admin.page.get_by_role("dialog").locator(".bad")).to_be_visible()
     await admin.go(f"schedules/{await scene.schedule()}")
     await admin.click("Backfill")
-    await admin.page.get_by_label("From").fill("2020-06-01T00:00")
-    await admin.page.get_by_label("Until").fill("2020-06-02T00:00")
+    await admin.page.get_by_label("From").fill("2020-06-01")
+    await admin.page.get_by_label("Until").fill("2020-06-02")
     await confirm(admin, "Backfill")
     await warns(admin, "Started nothing.")
 

@@ -5,7 +5,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from unittest import mock
 
-from support.schedule_life.model import CRON, STEPS, TIMER
+from support.schedule_life.model import CRON, NIGHTLY, STEPS, TIMER, ZONE
 from timeball import App, Cron, Every, Retry
 from timeball.client import At, Conflict, InvalidRequest, NotFound, Union, Worker, messages
 from timeball.client.definitions.times import normalized
@@ -41,6 +41,8 @@ def _schedule(definition):
     options = {name: getattr(definition, name) for name in names}
     if definition.plan == CRON:
         return normalized(Cron(CRON, **options))
+    if definition.plan in NIGHTLY:
+        return normalized(Cron(definition.plan, ZONE.key, **options))
     step = {"months": 1} if definition.plan == "monthly" else {"interval": STEPS[definition.plan]}
     return normalized(Every(immediately=definition.immediately, **step, **options))
 

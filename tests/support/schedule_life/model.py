@@ -4,6 +4,7 @@ from copy import copy
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from itertools import count, islice
+from zoneinfo import ZoneInfo
 
 from dateutil.relativedelta import relativedelta
 
@@ -12,6 +13,9 @@ CLOCK_ERROR = timedelta(seconds=10)
 STEPS = {"monthly": relativedelta(months=1), "weekly": 7 * DAY, "ten days": 10 * DAY}
 CRON = "0 4 1,15 * *"
 TIMER = "timer"
+ZONE = ZoneInfo("Europe/Berlin")
+NIGHTLY = ("30 2 * * *", "15 0 * * *")
+"""For `backfill_model`. The clocks skip and repeat the first; the second is another day in UTC."""
 
 
 @dataclass(frozen=True)

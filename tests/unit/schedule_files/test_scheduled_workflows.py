@@ -135,8 +135,9 @@ async def test_triggers_and_backfills_run_their_workflows_one_after_another():
     now_ms = etl.nodes.true_ms()
     backfill = await etl.post("backfill", {"start": now_ms - 150_000, "until": now_ms - 30_000})
     first, second = (int(one.partition("-")[2]) for one in backfill["created"])
+    now = int((await etl.post("trigger"))["execution_id"].partition("-")[2])
     assert (await etl.post("trigger"))["status"] == "skipped"
-    assert await etl.work() == [("a", first), ("b", first), ("a", second), ("b", second)]
+    assert await etl.work() == [(step, time) for time in (first, now, second) for step in "ab"]
     assert (await etl.post("trigger"))["status"] == "created"
     assert [name for name, _ in await etl.work()] == ["a", "b"]
 

@@ -20,7 +20,7 @@ from timeball.cluster.state.indexes.key_holders import key_right
 from timeball.cluster.state.model import timetables
 from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
-from timeball.cluster.state.model.timetables import first_in_line
+from timeball.cluster.state.model.timetables import first_in_line, leading_backfills
 from timeball.cluster.state.schema.definitions import BUFFER_ALL, BUFFER_ONE, AttemptError
 from timeball.cluster.state.schema.durable import CHILD_CANCELLED, DEADLOCK, CheckpointStatus
 from timeball.cluster.state.schema.feature_levels import KEY_RIGHTS, WAIT_RULES
@@ -117,6 +117,8 @@ def check_changed(store: Store, jobs: Iterable[Job]) -> None:
     ahead: dict[Execution | None, None] = {}
     for job in jobs:
         ahead[first_in_line(job, store.level)] = None
+        if job.recurrence is not None and job.recurrence.backfills is not None:
+            ahead |= dict.fromkeys(leading_backfills(job.recurrence.backfills, store.level))
         for identity in store.durable.keys.holders_of(job.queue, job.options.concurrency_key):
             ahead[store.execution(*identity)] = None
     for other in ahead:

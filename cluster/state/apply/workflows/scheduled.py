@@ -23,7 +23,7 @@ from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.scheduled_times import scheduled_of
-from timeball.cluster.state.model.timetables import waits
+from timeball.cluster.state.model.timetables import own_line_of, runs_in_line, waits
 from timeball.cluster.state.model.workflows import (
     CANCEL_REQUESTED,
     ID_PREFIX,
@@ -225,12 +225,16 @@ def retry_workflow(store: Store, operation: operations.RetryWorkflow) -> Workflo
 
 
 def _would_overlap(store: Store, workflow: Workflow) -> bool:
-    """Whether a workflow is a run of a schedule that forbids overlap, and another has begun."""
+    """Whether a workflow is a run of a schedule, and others that have begun fill its line."""
     job_id, nominal_ms = workflow.started_by or (0, 0)
     job = store.jobs.get(job_id)
     if job is None or job.options.workflow is None or job.recurrence is None:
         return False
-    others = [one for one in job.recurrence.live.values() if one.nominal_ms != nominal_ms]
+    run = store.execution(job_id, nominal_ms)
+    backfills = None if run is None else own_line_of(run)
+    if backfills is not None:
+        return len(backfills.begun.keys() - {nominal_ms}) >= backfills.at_once
+    others = [x for x in runs_in_line(job.recurrence, store.level) if x.nominal_ms != nominal_ms]
     return job.recurrence.timetable.overlap != ALLOW and any(one.token for one in others)
 
 

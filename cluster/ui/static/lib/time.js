@@ -50,6 +50,21 @@ export function dateTime(at, precise = false) {
 }
 
 /**
+ * Like `dateTime`, in a schedule's zone if it has one.
+ * @param {string | number} at
+ * @param {string | null} [timeZone]
+ */
+export function dateTimeIn(at, timeZone) {
+  if (!timeZone) return dateTime(at);
+  try {
+    // Swedish writes times as `dateTime` does.
+    return new Date(at).toLocaleString("sv-SE", { timeZone });
+  } catch {
+    return `${dateTime(at)} (${zoneName()})`; // this browser lacks the zone
+  }
+}
+
+/**
  * Formats as `09:00`.
  * @param {string | number} at
  */

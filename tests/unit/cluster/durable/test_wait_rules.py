@@ -203,7 +203,8 @@ def test_ten_runs_that_go_one_at_a_time_each_get_their_deadline(driver, are_repl
 
 
 def test_skipped_later_run_does_not_extend_a_deadline(driver):
-    (run,) = backfilled(driver, 1)
+    timetable = Timetable((Every(HOUR_MS, 0),), overlap="skip")
+    run = driver.submit(options=LIMITED, timetable=timetable, first_ms=driver.now_ms)
     driver.now_ms += 4_000
     driver.apply(op.TriggerJob(job=run.job.id, request_id=""))
     assert is_overdue(driver, run, 1_000)

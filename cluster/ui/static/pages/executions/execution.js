@@ -9,7 +9,7 @@ import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { href } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
-import { dateTime, relative } from "../../lib/time.js";
+import { dateTime, dateTimeIn, relative } from "../../lib/time.js";
 import { useEffect } from "../../vendor/preact-hooks.js";
 import { JobAudit } from "../audit.js";
 import { limitLinks } from "../limits/limits.js";
@@ -160,13 +160,7 @@ function summary(execution, job, run) {
  * @param {string | null | undefined} timeZone
  */
 function runTime(at, timeZone) {
-  if (!at || !timeZone) return timestamp(at);
-  try {
-    // Swedish writes times as the other pages do: 2030-01-31 09:00:00.
-    return `${new Date(at).toLocaleString("sv-SE", { timeZone })} ${timeZone}`;
-  } catch {
-    return timestamp(at); // this browser lacks the zone
-  }
+  return at && timeZone ? `${dateTimeIn(at, timeZone)} ${timeZone}` : timestamp(at);
 }
 
 /**

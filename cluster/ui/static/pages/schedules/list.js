@@ -125,7 +125,12 @@ function ScheduleTable({ schedules }) {
       kind: "roomy short",
       cell: ({ job }) => html`${job.task}<small>${job.queue}</small>`,
     },
-    { title: "Recent runs", kind: "roomy", cell: (one) => outcomeStrip(one.recent) },
+    {
+      title: "Recent runs",
+      kind: "roomy",
+      cell: ({ recent, job: { schedule } }) =>
+        outcomeStrip(recent, "time_zone" in schedule ? schedule.time_zone : null),
+    },
     {
       title: "Next run",
       kind: "next",

@@ -3,7 +3,7 @@
 import { toneOf } from "../../components/values.js";
 import { plural, words } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
-import { dateTime } from "../../lib/time.js";
+import { dateTimeIn } from "../../lib/time.js";
 import { shownState, waitSummary } from "../executions/waits.js";
 
 export const STRIP_LENGTH = 20;
@@ -52,8 +52,11 @@ export function explanation({ fate, reason, state, waiting_for }) {
   return (fate !== "missed" && REASONS[reason]) || FATES[fate] || words(reason);
 }
 
-/** @param {Api.FateView[]} outcomes Newest first. */
-export function outcomeStrip(outcomes) {
+/**
+ * @param {Api.FateView[]} outcomes Newest first.
+ * @param {string | null} [zone] The schedule's.
+ */
+export function outcomeStrip(outcomes, zone) {
   const shown = outcomes.slice(0, STRIP_LENGTH).reverse();
   const states = shown.map(stateOf);
   const totals = [...new Set(states)].map(
@@ -63,7 +66,7 @@ export function outcomeStrip(outcomes) {
     ${Array.from({ length: STRIP_LENGTH - shown.length }, () => html`<i class="unused"></i>`)}
     ${shown.map((outcome, place) => {
       const times = outcome.count > 1 ? ` (${plural(outcome.count, "time")})` : "";
-      return html`<i class=${toneOf(states[place])} title="${dateTime(outcome.last_at)}: ${states[place]}${times}"></i>`;
+      return html`<i class=${toneOf(states[place])} title="${dateTimeIn(outcome.last_at, zone)}: ${states[place]}${times}"></i>`;
     })}
   </div>`;
 }

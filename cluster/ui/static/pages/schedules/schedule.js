@@ -3,19 +3,20 @@
 import { actionButton, dialogButton } from "../../components/actions.js";
 import { Card, empty, facts, loaded, notice, PageHeader } from "../../components/layout.js";
 import { table } from "../../components/table.js";
-import { ago, badge, link, timestamp, toneOf } from "../../components/values.js";
+import { ago, badge, link, toneOf } from "../../components/values.js";
 import { get, path } from "../../lib/api.js";
 import { count, duration, plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { href } from "../../lib/router.js";
 import { can, canEdit, canSteer } from "../../lib/session.js";
-import { dateTime, zoneName } from "../../lib/time.js";
+import { dateTime, dateTimeIn, zoneName } from "../../lib/time.js";
 import { JobAudit } from "../audit.js";
 import { cancelDialog } from "../executions/controls.js";
 import { payloadDetails } from "../tasks/arguments.js";
 import { argumentsDialog } from "../tasks/rerun.js";
-import { backfillDialog, nameOf, quickControls, skipDialog, unskip } from "./controls.js";
+import { backfillDialog, runAgainButton } from "./backfill.js";
+import { nameOf, quickControls, skipDialog, unskip } from "./controls.js";
 import { CATCH_UP, editDialog, OVERLAP, ownerOf, scheduleOf } from "./editor.js";
 import { explanation, outcomeStrip, stateOf } from "./outcomes.js";
 import { fireList } from "./preview.js";
@@ -48,9 +49,10 @@ export function SchedulePage({ id, query }) {
             dialogButton("Skip next run", "", () => skipDialog(data.job)),
           Boolean(data.job.timetable?.skips) &&
             actionButton("Undo skips", "", () => unskip(data.job)),
-          can("submit", data.job.queue) &&
-            !data.job.exact_schedule?.after_end &&
-            dialogButton("Backfill", "", () => backfillDialog(data.job)),
+          canBackfill(data.job) &&
+            dialogButton("Backfill", "", () =>
+              backfillDialog(data.job, data.explained.time_zone ?? "UTC"),
+            ),
           canEdit(data.job) &&
             dialogButton("Edit", "schedule", () => editDialog(data.job, data.schedule)),
           dialogButton("Cancel schedule", "", () => cancelDialog(data.job)),
@@ -58,6 +60,11 @@ export function SchedulePage({ id, query }) {
       }
     <//>
     ${loaded(polled, (found) => details(found, query.at))}`;
+}
+
+/** @param {Api.JobView} job */
+function canBackfill(job) {
+  return job.state === "active" && can("submit", job.queue) && !job.exact_schedule?.after_end;
 }
 
 /** @param {Api.JobView} job */
@@ -114,7 +121,7 @@ function details({ job, explained, schedule }, at) {
       ])}
     </div>
     <div class="columns">
-      <${Card} title="Recent runs" aside=${[outcomeStrip(past), can("read") && all]}>${pastTable(past)}<//>
+      <${Card} title="Recent runs" aside=${[outcomeStrip(past, explained.time_zone), can("read") && all]}>${pastTable(job, past, explained.time_zone)}<//>
       <div class="stack">
         <${Why} job=${job} at=${at} />
         <${Card} title="Next runs" aside=${html`<span class="muted">${zoneName()}</span>`}>
@@ -126,18 +133,27 @@ function details({ job, explained, schedule }, at) {
     ${can("read") && html`<${JobAudit} key="audit ${job.job_id}" job=${job.job_id} />`}`;
 }
 
-/** @param {Api.FateView[]} past */
-function pastTable(past) {
+/**
+ * @param {Api.JobView} job
+ * @param {Api.FateView[]} past
+ * @param {string | null} [zone] The schedule's.
+ */
+function pastTable(job, past, zone) {
   if (!past.length) return empty("It has not run yet");
   return table("Recent runs", past, (one) => `${one.first_at} ${one.fate}`, [
     {
-      title: "Time",
+      title: zone ? `Time in ${zone}` : "Time",
       cell: ({ execution_id: id, last_at, first_at, count: times }) => [
-        id ? link("executions", id, dateTime(last_at)) : timestamp(last_at),
-        times > 1 && html`<small>${plural(times, "time")} since ${dateTime(first_at)}</small>`,
+        id ? link("executions", id, dateTimeIn(last_at, zone)) : dateTimeIn(last_at, zone),
+        times > 1 && html`<small>${plural(times, "time")} since ${dateTimeIn(first_at, zone)}</small>`,
       ],
     },
     { title: "Outcome", cell: (one) => badge(stateOf(one)) },
     { title: "Why", kind: "fill wrap muted below", cell: explanation },
+    canBackfill(job) && {
+      title: "Actions",
+      kind: "actions",
+      cell: (one) => runAgainButton(job, one, zone),
+    },
   ]);
 }

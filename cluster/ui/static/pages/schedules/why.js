@@ -46,13 +46,13 @@ async function answer(job, atMs) {
  */
 async function answerFromRun(id) {
   /** @type {Api.ExecutionView} */
-  const { attempts, state, nominal_at, due, due_at, queue, waiting_for } = await get(
+  const { attempts, state, nominal_at, scheduled_at, due, due_at, queue, waiting_for } = await get(
     path`v1/executions/${id}`,
   );
   /** @type {(tone: Answer["tone"], text: string) => Answer} */
   const say = (tone, text) => ({ tone, text, execution: id });
   if (attempts.length) {
-    const lagMs = Math.max(toMs(attempts[0].claimed_at) - toMs(nominal_at), 0);
+    const lagMs = Math.max(toMs(attempts[0].claimed_at) - toMs(scheduled_at ?? nominal_at), 0);
     // The first attempt may no longer be kept.
     const ran =
       attempts[0].number > 1 ? "It did run" : `It did run, ${duration(lagMs)} after its time`;

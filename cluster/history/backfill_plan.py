@@ -1,0 +1,191 @@
+"""Decides which times of a range a backfill runs, and under which ids.
+
+A time without a run gets one with that time as its nominal time. A time whose latest run was
+cancelled gets a repeat, and so does each ended time with `again`. An active time gets nothing.
+"""
+
+from bisect import bisect_right
+from collections.abc import Iterator
+from datetime import date
+from typing import Final, NamedTuple
+
+from timeball.client.errors import Conflict, InvalidRequest
+from timeball.cluster.history.letter_records import read_archived
+from timeball.cluster.history.past_runs import past_runs
+from timeball.cluster.schedule.days import day_bounds
+from timeball.cluster.schedule.timetable import first_after, last_times, walk, walk_far
+from timeball.cluster.services.scope import ScopedCall
+from timeball.cluster.state.model.latest_runs import LatestRun, latest_run
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Recurrence
+from timeball.cluster.state.model.run_facts import time_of
+from timeball.cluster.state.model.schedule_history import planner_of
+from timeball.cluster.state.model.timetables import was_skipped
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.definitions import Timetable
+from timeball.cluster.state.schema.feature_levels import REPEATS
+from timeball.cluster.state.schema.operations import BackfillJob
+from timeball.cluster.wire.timestamps import render_timestamp
+
+MAX_BACKFILL: Final = 1_000
+"""Maximum number of occurrences that one backfill request may create."""
+_MAY_HAVE_RUN: Final = (
+    "may have run before, and their executions are no longer in the history."
+    " Cancel the new executions if those times must not run twice"
+)
+
+
+class Plan(NamedTuple):
+    """What to propose, the nominal times of the runs that stand, and a warning or ""."""
+
+    operation: BackfillJob
+    existing: list[int]
+    warning: str
+
+
+def times_between(
+    timetable: Timetable, start: date | int, until: date | int, now_ms: int
+) -> list[int]:
+    """Return a range's nominal times. A date is a whole day, up to now. Raises `TimetableError`."""
+    start_ms = day_bounds(timetable, start)[0] if isinstance(start, date) else start
+    until_ms = day_bounds(timetable, until)[1] if isinstance(until, date) else until
+    if until_ms < start_ms:
+        raise InvalidRequest.at("until", "must not be earlier than `start`")
+    if isinstance(until, date):
+        until_ms = min(until_ms, now_ms)
+    for field, time_ms in (("until", until_ms), ("start", start_ms)):
+        if time_ms > now_ms:
+            raise InvalidRequest.at(field, "must not be in the future: a backfill covers the past")
+    # The walk excludes its lower bound, and one extra time shows that the range has too many.
+    times, reached_ms = walk_far(timetable, start_ms - 1, until_ms, MAX_BACKFILL + 1)
+    if len(times) > MAX_BACKFILL:
+        reached = render_timestamp(times[MAX_BACKFILL - 1])
+        raise InvalidRequest.at(
+            "until",
+            f"the range has more than {MAX_BACKFILL} occurrences: backfill up to {reached},"
+            " then continue from there",
+        )
+    if reached_ms < until_ms:
+        raise InvalidRequest.at(
+            "until",
+            "the range takes too long to search, because exclusions remove most of it: backfill"
+            f" up to {render_timestamp(reached_ms)}, then continue from there",
+        )
+    return times
+
+
+async def plan_backfill(
+    call: ScopedCall, job: Job, times: list[int], *, again: bool, at_once: int
+) -> Plan:
+    """Plan a backfill of sorted times of the job's present timetable. Raises `TimetableError`."""
+    version = job.version  # the job may change while the archive is read
+    own_runs = await _own_runs(call, job, times)
+    latest = {time_ms: _latest(job, time_ms, own_runs.get(time_ms)) for time_ms in times}
+    ran, possible = past_runs(job, [x for x in times if latest[x] is None and x not in own_runs])
+    has_repeats = call.services.state.level >= REPEATS
+    missing: list[int] = []
+    repeated: list[int] = []
+    existing: list[int] = []
+    for time_ms, run in latest.items():
+        if run is not None:
+            is_cancelled = has_repeats and run.state is ExecutionState.CANCELLED
+            if is_cancelled or (again and run.state in TERMINAL):
+                repeated.append(time_ms)
+            else:
+                existing.append(run.nominal_ms)
+        elif time_ms in ran and not again:
+            existing.append(time_ms)
+        elif time_ms in ran or (again and time_ms in possible) or _is_taken(own_runs, time_ms):
+            repeated.append(time_ms)
+        else:
+            missing.append(time_ms)
+    warning = ""
+    if possible and not again:
+        warning = (
+            f"{len(possible):,} of the times from {render_timestamp(min(possible))} to"
+            f" {render_timestamp(max(possible))} {_MAY_HAVE_RUN}"
+        )
+    if not has_repeats:
+        return Plan(BackfillJob(job.id, version, missing), existing, warning)
+    recurrence = job.recurrence
+    assert recurrence is not None
+    now_ms = call.services.now_ms()
+    wanted = sorted(missing + repeated)
+    ids = _free_ids(call, job, recurrence, after_ms=now_ms - len(repeated))
+    operation = BackfillJob(
+        job=job.id,
+        version=version,
+        nominals=missing,
+        repeats=[(time_ms, next(ids)) for time_ms in repeated],
+        at_once=at_once,
+        successes=_successes_before(recurrence, wanted),
+        latest_ms=_latest_time_among(recurrence, wanted, now_ms),
+    )
+    return Plan(operation, existing, warning)
+
+
+async def _own_runs(call: ScopedCall, job: Job, times: list[int]) -> dict[int, Execution]:
+    """Return the executions that have these nominal times.
+
+    An execution may end and leave memory during the read of the archive, or before the backfill is
+    applied. The state would then create it again, so those in memory count too.
+    """
+    found = _in_memory(call, job, times)
+    pairs = read_archived(call, [(job.id, time_ms) for time_ms in times])
+    found |= {one.execution.nominal_ms: one.execution async for _, one in pairs if one is not None}
+    return found | _in_memory(call, job, times)
+
+
+def _in_memory(call: ScopedCall, job: Job, times: list[int]) -> dict[int, Execution]:
+    executions = (call.services.state.execution(job.id, time_ms) for time_ms in times)
+    return {one.nominal_ms: one for one in executions if one is not None}
+
+
+def _latest(job: Job, time_ms: int, own: Execution | None) -> LatestRun | None:
+    """Return a time's latest run. One that was skipped before it began does not count."""
+    latest = latest_run(job, time_ms)
+    if own is None or time_of(own) != time_ms:
+        return latest
+    if latest is None or latest == (time_ms, own.state):
+        return None if was_skipped(own) else LatestRun(time_ms, own.state)
+    return latest
+
+
+def _is_taken(own_runs: dict[int, Execution], time_ms: int) -> bool:
+    """Return whether an edit has made the nominal time of a repeat a time of the schedule."""
+    return time_ms in own_runs and time_of(own_runs[time_ms]) != time_ms
+
+
+def _free_ids(call: ScopedCall, job: Job, recurrence: Recurrence, after_ms: int) -> Iterator[int]:
+    """Yield nominal times for repeats. They end at about now, so that no trigger has to wait."""
+    after_ms = max(after_ms, recurrence.triggered_ms)
+    scheduled_ms = first_after(recurrence.timetable, after_ms)
+    for nominal_ms in range(after_ms + 1, after_ms + 10 * MAX_BACKFILL):
+        # With a time of the timetable, a repeat would take the place of that time's run.
+        if nominal_ms == scheduled_ms:
+            scheduled_ms = first_after(recurrence.timetable, nominal_ms)
+        elif call.services.state.execution(job.id, nominal_ms) is None:
+            yield nominal_ms
+    raise Conflict(f"the times of job {job.id} leave no id for a repeat: rerun its runs instead")
+
+
+def _successes_before(recurrence: Recurrence, times: list[int]) -> list[int]:
+    """Return the successes within the history's ranges that may precede the sorted times.
+
+    The state knows only the two ends of a range, because it evaluates no timetable.
+    """
+    found: list[int] = []
+    for entry in recurrence.history:
+        within = times[bisect_right(times, entry.first_ms) : bisect_right(times, entry.last_ms)]
+        timetable = planner_of(recurrence, entry)
+        if within and entry.reason == "succeeded" and timetable is not None:
+            found += last_times(timetable, entry.first_ms, within[0] - 1, 1)
+            found += walk(timetable, within[0] - 1, within[-1] - 1, MAX_BACKFILL)
+    return found[:MAX_BACKFILL]
+
+
+def _latest_time_among(recurrence: Recurrence, times: list[int], now_ms: int) -> int:
+    """Return the last of the sorted times if no later one has come due; or else 0."""
+    if not times:
+        return 0
+    next_ms = first_after(recurrence.timetable, times[-1])
+    return times[-1] if next_ms is None or next_ms + recurrence.offset_ms > now_ms else 0
