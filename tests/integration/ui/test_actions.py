@@ -51,7 +51,8 @@ def report() -> None: ...
 
 
 def cells():
-    lines = [line for line in REFERENCE.read_text("utf-8").splitlines() if line.startswith("| ")]
+    first_section = REFERENCE.read_text("utf-8").partition("\n## ")[0]
+    lines = [line for line in first_section.splitlines() if line.startswith("| ")]
     (_, *interfaces), *rows = ([x.strip(" `*") for x in line.split("|")[1:-1]] for line in lines)
     for action, *row in rows:
         for interface, cell in zip(interfaces, row, strict=True):
