@@ -7,7 +7,8 @@ from datetime import timedelta
 import pytest
 
 from timeball import App, current_execution
-from timeball.client import Overloaded, Worker
+from timeball.client import NewJob, Overloaded, Worker
+from timeball.client.messages import CheckpointWrite
 
 SLOTS = 4
 
@@ -83,6 +84,23 @@ async def test_tenants_keep_their_turns(timeball_cluster):
     shares = Counter(number // 100 for number in documents.pages)
     assert len(shares) == 6
     assert max(shares.values()) - min(shares.values()) <= 3
+
+
+async def test_started_work_gives_its_tenant_no_further_turn(timeball_cluster):
+    client = timeball_cluster.client()
+    for tenant in ("ann", "ann", "bob", "bob"):
+        await client.create(payload={"task": "document"}, tenant=tenant)
+
+    async def claim():
+        (lease,) = (await client.claim(worker="w", queue="default", max_executions=1)).executions
+        return lease
+
+    first, page = await claim(), NewJob(payload={"task": "page"})
+    await client.write_checkpoints(
+        [CheckpointWrite(first.execution_id, first.token, "a", kind="call", job=page)]
+    )
+    order = [f"{one.tenant}'s {one.task}" for one in [await claim() for _ in range(4)]]
+    assert order == ["bob's document", "ann's page", "bob's document", "ann's document"]
 
 
 async def test_a_higher_priority_passes_started_work(timeball_cluster):
