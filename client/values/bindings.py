@@ -6,6 +6,7 @@
 import enum
 import functools
 import inspect
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
@@ -83,7 +84,7 @@ class Binding:
             name: each
             for name, each in self._arguments.items()
             if type(each) not in _WITHOUT_DATA
-            and (issubclass(type(each), list | tuple | set) or _is_record(each))
+            and (issubclass(type(each), list | tuple | set | deque) or _is_record(each))
         }
         if len(data) < 2 or not self._call[1]:
             return data

@@ -9,7 +9,6 @@ their order. An empty name stands for a datetime without a `ZoneInfo`.
 A `time` with a `ZoneInfo` has no offset, so it is listed under "".
 """
 
-import copy
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, time
 from typing import Any
@@ -17,9 +16,10 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from timeball.client.runtime.containers import DICT_TYPES, SEQUENCE_TYPES, SET_TYPES
+from timeball.client.runtime.containers import COLLECTION_TYPES, DICT_TYPES, SET_TYPES
 from timeball.client.values import codecs
 from timeball.client.values.annotations import field_names
+from timeball.client.values.rewriting import set_field
 
 Zones = Mapping[str, Sequence[str]]
 
@@ -51,7 +51,7 @@ def zone_hints(zones: Zones, *path: str | int) -> list[list[str | int]]:
 
 
 def with_zones(value: Any, zones: Zones) -> Any:
-    """Return a decoded value with the zones that `zones_in` has found. Raises ValueError."""
+    """Give a decoded value the zones that `zones_in` has found, in place. Raises ValueError."""
     if not zones:
         return value
     replacements: dict[int, Any] = {}
@@ -68,14 +68,29 @@ def with_zones(value: Any, zones: Zones) -> Any:
                     replacements[id(moment)] = _in_zone(moment, name)
     if not replacements:
         return value
-    # `deepcopy` takes what its memo has for an id as the copy, at any depth. Only its codec may
-    # create an object that has one: it may be a shared instance, or hold a lock.
+    # Only its codec may create an object that has one: it may be a shared instance.
     for original, codec, encoded, moments in coded:
         if any(id(moment) in replacements for moment in moments):
-            replacements[id(original)] = codec.decode(copy.deepcopy(encoded, replacements))
-        else:
-            replacements[id(original)] = original
-    return copy.deepcopy(value, replacements)
+            replacements[id(original)] = codec.decode(_replace(encoded, replacements))
+    return _replace(value, replacements)
+
+
+def _replace(value: Any, by_id: dict[int, Any]) -> Any:
+    """No record is copied, because it may hold a lock or a client beside its fields."""
+    if id(value) in by_id or type(value) in _WITHOUT_TIMES or codecs.find(type(value)):
+        return by_id.get(id(value), value)
+    if isinstance(value, COLLECTION_TYPES):
+        return getattr(value, "_make", type(value))(_replace(each, by_id) for each in value)
+    if isinstance(value, DICT_TYPES):
+        items = {_replace(key, by_id): _replace(each, by_id) for key, each in value.items()}
+        if isinstance(value, frozendict):
+            return frozendict(items)
+        value.clear()
+        value.update(items)
+    for name, part in _fields_of(value).items():
+        if (replaced := _replace(part, by_id)) is not part:
+            set_field(value, name, replaced)
+    return value
 
 
 def _in_zone(moment: datetime | time, name: str) -> datetime | time:
@@ -133,7 +148,9 @@ def _collect(values: Iterable[Any], moments: list[datetime | time], coded: list[
 def _parts_of(value: Any) -> Iterable[Any]:
     if isinstance(value, DICT_TYPES):
         return (*value, *value.values())
-    if isinstance(value, SEQUENCE_TYPES):
-        return value
+    return value if isinstance(value, COLLECTION_TYPES) else _fields_of(value).values()
+
+
+def _fields_of(value: Any) -> dict[str, Any]:
     # A private field that does not travel, such as a cache, may refer back to the record.
-    return [getattr(value, name, None) for name in field_names(type(value)) or () if name[0] != "_"]
+    return {x: getattr(value, x, None) for x in field_names(type(value)) or () if x[0] != "_"}

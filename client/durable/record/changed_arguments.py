@@ -1,16 +1,17 @@
 """Stores what a step's function changes in its arguments, so that a replay has the same data.
 
-Data are lists, dicts, sets and the public fields of records. Any other object counts as a client.
+Data are lists, deques, dicts, sets and the public fields of records. Any other object is a client.
 The changes are stored among the types of the step's value, where the previous release ignores them.
 Each has the `path` of a container, from the number of its argument on, and:
 
     list            "size" before, and the "items" that replace those from "start" to "stop"
     set             the items that are "added" and "gone"
-    dict, record    the pairs that are "put", and the keys that are "gone"
+    dict, record    the keys that are "gone", and the pairs that are then "put"
 
 An item is {"value": …}, or {"at": PATH} if the function has only moved it, as a sort does.
 """
 
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from itertools import takewhile
@@ -75,11 +76,13 @@ class Snapshot:
                 return None
             return {"added": _encode([*after - before]), "gone": _encode([*before - after])}
         if type(before) is dict:
-            gone = [key for key in before if key not in after]
+            order = iter(before)  # a key that has moved is gone, and is put again
+            in_place = set(takewhile(lambda key: key in order, after))
+            gone = [key for key in before if key not in in_place]
             put = [
                 [_encode(key), self._item(each)]
                 for key, each in after.items()
-                if key not in before or (before[key] is not each and _differs(before[key], each))
+                if key not in in_place or (before[key] is not each and _differs(before[key], each))
             ]
             return {"put": put, "gone": _encode(gone)} if put or gone else None
         start = _shared(before, after)
@@ -116,7 +119,7 @@ def make_changes(arguments: Sequence[Any], changes: Sequence[Change]) -> None:
     def find(path: Any) -> Any:
         found: Any = arguments
         for key in _decode(path):
-            has_items = isinstance(found, (*DICT_TYPES, *SEQUENCE_TYPES))
+            has_items = isinstance(found, (*DICT_TYPES, *SEQUENCE_TYPES, deque))
             found = found[key] if has_items else getattr(found, key)
         return found
 
@@ -145,18 +148,24 @@ def make_changes(arguments: Sequence[Any], changes: Sequence[Change]) -> None:
         raise ValueError(repr(error)) from None
 
 
-def _splice(owner: list[Any], change: Change, items: list[Any]) -> None:
+def _splice(owner: list[Any] | deque[Any], change: Change, items: list[Any]) -> None:
+    spliced = list(owner)  # a deque has no slices
     # Concurrent steps that share a list each store the others' changes too, which are made once.
     start = change["start"]
     if start == change["size"]:
-        owner[start : start + len(items)] = items
+        spliced[start : start + len(items)] = items
     elif len(owner) == change["size"]:
-        owner[start : change["stop"]] = items
+        spliced[start : change["stop"]] = items
+    owner.clear()
+    owner.extend(spliced)
 
 
 def _put(owner: Any, pairs: list[tuple[Any, Any]], gone: list[Any]) -> None:
     for key in gone:
-        owner.pop(key, None)
+        if isinstance(owner, dict):
+            owner.pop(key, None)
+        else:
+            delattr(owner, key)
     for key, each in pairs:
         if isinstance(owner, dict):
             owner[key] = each
@@ -180,7 +189,7 @@ def _copy_of(owner: Any) -> Any:
 
 @lru_cache(maxsize=1_024)
 def _copier_of(kind: type) -> Callable[[Any], Any]:
-    if issubclass(kind, SEQUENCE_TYPES):
+    if issubclass(kind, (*SEQUENCE_TYPES, deque)):
         return list
     if issubclass(kind, DICT_TYPES):
         return dict

@@ -2,7 +2,7 @@
 
 import asyncio
 import copy
-from collections import Counter
+from collections import Counter, OrderedDict, deque
 from dataclasses import dataclass, field
 from decimal import Decimal
 
@@ -43,6 +43,22 @@ async def test_a_replay_charges_the_discounted_total():
         return list(cart), await run.checkpoint("charge", int, cart["total"])
 
     assert await result_of(body) == (["total", "lines"], 80)
+
+
+async def test_a_replay_has_the_order_that_a_step_has_given_a_deque_and_a_dict():
+    def visit(page, history, recent):
+        history.append(page)
+        history[0].append("seen")
+        recent.move_to_end("home")
+
+    async def body(run):
+        history = deque([["a"], ["b"]], maxlen=2)
+        recent = OrderedDict(home=1, cart=2)
+        await run.checkpoint("visit", visit, "c", history, recent)
+        await run.sleep("replay", HOUR)
+        return list(history), list(recent)
+
+    assert await result_of(body) == ([["b", "seen"], "c"], ["cart", "home"])
 
 
 async def test_a_step_may_change_a_client_or_a_counter():
@@ -138,10 +154,12 @@ def test_the_stored_changes_turn_the_old_arguments_into_the_new_ones(argument, d
         if isinstance(owner, set):
             owner ^= data.draw(st.sets(st.integers(0, 3)))
         elif isinstance(owner, dict):
-            owner.pop(data.draw(st.sampled_from(["a", 1])), None)
+            owner.pop(data.draw(st.sampled_from(["a", "b", 1])), None)
             owner["b"] = data.draw(st.integers(0, 3) | st.lists(st.integers(0, 3)))
         else:
             kept = data.draw(st.permutations(owner))[data.draw(st.integers(0, 1)) :]
             owner[:] = kept + data.draw(st.lists(st.integers(0, 3), max_size=2))
     make_changes([replayed], [each.change for each in snapshot.changes()])
     assert replayed == argument
+    for ours, theirs in zip(containers_in(replayed), containers_in(argument), strict=True):
+        assert isinstance(ours, set) or list(ours) == list(theirs)

@@ -239,6 +239,31 @@ def test_an_edited_argument_keeps_its_own_offset_and_an_unknown_zone_is_named():
         remind._arguments_in(payload | {"headers": headers})
 
 
+@dataclass
+class Meeting:
+    at: datetime
+
+    def __post_init__(self):
+        self._lock = threading.Lock()
+
+
+class Agenda(pydantic.BaseModel, frozen=True):
+    days: dict[datetime, frozenset[datetime]]
+    _client = pydantic.PrivateAttr(default_factory=lambda: Meeting(NINE))
+
+
+def test_a_record_keeps_its_zones_although_it_cannot_be_copied():
+    @task(name="meet")
+    def meet(meetings: list[Meeting], agenda: Agenda) -> list[str]:
+        [(day, [start])] = agenda.days.items()
+        return [str(each.tzinfo) for each in (meetings[0].at, day, start)]
+
+    with RecordingCluster(tasks=[meet]) as cluster:
+        job = meet.enqueue([Meeting(NINE)], Agenda(days={NINE: {NINE}}))
+        cluster.run_until_idle()
+        assert job.result() == ["Europe/Berlin"] * 3
+
+
 def test_only_its_codec_creates_an_object_beside_a_zone_or_with_one():
     class Currency:
         pass
