@@ -42,7 +42,7 @@ def time_out(context: ExecutionContext, task: asyncio.Task[None] | None, why: st
 
 def stack_of(context: ExecutionContext, task: asyncio.Task[None] | None = None) -> str:
     """Render the current stack of a handler; "" if it is not running in this process."""
-    frames = next(_threads_of(context), None)
+    frames = _frames_in_thread(context)
     if frames is None:
         frames = [] if task is None else list(awaiting_frames(task.get_coro()))
     while frames and _module(frames[0]).startswith("timeball.client."):
@@ -56,8 +56,8 @@ def stack_of(context: ExecutionContext, task: asyncio.Task[None] | None = None) 
     return text.encode("utf-8", "replace").decode()
 
 
-def _threads_of(context: ExecutionContext) -> Iterator[list[FrameType]]:
-    """Yield the frames of each thread that works for a handler, outermost first."""
+def _frames_in_thread(context: ExecutionContext) -> list[FrameType] | None:
+    """Return the frames of a thread that works for a handler, outermost first."""
     stacks = sys._current_frames()
     stacks.pop(threading.get_ident(), None)  # a frame that refers to itself would keep all of them
     for innermost in stacks.values():
@@ -67,16 +67,13 @@ def _threads_of(context: ExecutionContext) -> Iterator[list[FrameType]]:
             if module == __name__:  # that thread is searching too
                 break
             if module in _CALLERS and frame.f_locals.get("context") is context:
-                yield frames[::-1]
-                break
-            if (
-                module == "concurrent.futures.thread"
-                and frame.f_code.co_qualname == "_WorkItem.run"
-            ):
+                return frames[::-1]
+            if (module, frame.f_code.co_qualname) == ("concurrent.futures.thread", "_WorkItem.run"):
                 if _variables_of(frame.f_locals.get("self")).get(CURRENT) is context:
-                    yield frames[::-1]
+                    return frames[::-1]
                 break
             frames.append(frame)
+    return None
 
 
 def _variables_of(item: object) -> Context:

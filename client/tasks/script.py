@@ -62,7 +62,7 @@ class _ScriptFinder:
         running = sys.modules.get(getattr(_shared[name], "__name__", ""))
         if os.path.realpath(spec.origin) != file_of(running):
             return None  # also the package `shop` beside the script `shop.py`
-        # `uvicorn.run("main:web")` must load the script anew, with the variables that its main
+        # `uvicorn.run("main:web")` must load the script again, with the variables that its main
         # block or `env_file` has set. The included modules then import that copy.
         has_server = any(server in sys.modules for server in _SERVERS)
         if has_server and sys.modules.keys().isdisjoint(_included):

@@ -82,10 +82,8 @@ def resolve(
     }
     # One annotation is evaluated alone, so that another's undefined name does not fail it.
     holder = SimpleNamespace(__annotations__={"it": annotation})
-    kind = get_type_hints(holder, names, parameters or None, include_extras=True, format=format)[
-        "it"
-    ]
-    return Any if kind is object else kind
+    hints = get_type_hints(holder, names, parameters or None, include_extras=True, format=format)
+    return Any if hints["it"] is object else hints["it"]
 
 
 def is_alias(kind: Any) -> bool:
@@ -130,12 +128,10 @@ def attributes_of(cls: type) -> Sequence[str] | None:
     return None if attributes is None else [attribute.name for attribute in attributes]
 
 
-def _names_of_fields(kind: Any) -> Sequence[str] | None:
+@functools.lru_cache(maxsize=1_024)
+def field_names(kind: Any) -> Sequence[str] | None:
+    """Like `attributes_of`, also for a Pydantic model."""
     return list(kind.model_fields) if pydantic_models.is_model_class(kind) else attributes_of(kind)
-
-
-field_names: Callable[[Any], Sequence[str] | None] = functools.lru_cache(1_024)(_names_of_fields)
-"""Like `attributes_of`, also for a Pydantic model."""
 
 
 def fields_of(kind: Any) -> dict[str, Any] | None:

@@ -89,9 +89,8 @@ class Cause(enum.Enum):
     )
     KEY_HELD_BY_DEAD = (
         "A dead letter holds the concurrency key of {jobs} ({subject})",
-        "Mend its cause and use `timeball dead replay ID`; for a step, cancel its workflow if that "
-        "still runs, and retry it. Or go on without it: "
-        "`timeball dead purge ID`",
+        "Fix its cause and use `timeball dead replay ID`; for a step, cancel its workflow if that "
+        "still runs, and retry it. Or go on without it: `timeball dead purge ID`",
         "critical",
     )
     FULL_QUEUE_STALLED = (

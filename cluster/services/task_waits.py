@@ -86,15 +86,12 @@ class TaskWaits:
         due = self._due_behind(state, waiter, now_ms)
         at_key = [one for one in due if _lacks_key(state, one)]
         borrower = next((one for one in at_key if _key_of(one) == _key_of(waiter)), None)
-        if borrower is not None and borrower.job.options.hold_key:
-            # It would pass the earlier jobs of its key, which may be the waiter's own.
-            if state.key_limit(waiter.job.queue) == 1:
-                self._forget(waiter)
-                raise Conflict(_BEHIND)
-        for one in at_key:
-            if self._closes_cycle(state, waiter, one, now_ms):
-                self._forget(waiter)  # so that the other task goes on
-                raise Conflict(_CYCLE)
+        # With `hold_key`, it would pass the earlier jobs of its key, which may be the waiter's own.
+        is_ordered = borrower is not None and borrower.job.options.hold_key
+        is_behind = is_ordered and state.key_limit(waiter.job.queue) == 1
+        if is_behind or any(self._closes_cycle(state, waiter, one, now_ms) for one in at_key):
+            self._waits.pop(waiter.token, None)  # so that the other task of a cycle goes on
+            raise Conflict(_BEHIND if is_behind else _CYCLE)
         # The slots of another queue may all wait for jobs of this one.
         for queue in {one.job.queue for one in due} - {waiter.job.queue}:
             if (other := self._waiter_with(state, (queue, ""))) is not None:
@@ -125,9 +122,6 @@ class TaskWaits:
             if _key_of(blocked) == _key_of(waiter):
                 return state.key_limit(waiter.job.queue) == 1
         return False
-
-    def _forget(self, waiter: Execution) -> None:
-        self._waits.pop(waiter.token, None)
 
     def _waiter_with(self, state: StateMachine, name: tuple[str, str]) -> Execution | None:
         wait = self._waits.get(name)

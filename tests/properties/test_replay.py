@@ -20,7 +20,7 @@ A race may have any winner, but the same one in every replay.
 No message may be lost or repeated, and no time limit may end late.
 A third of the worlds call `patched` before each step, and another third from their second run on.
 Half of the programs write to a stream, which must end with each item of the plain run once.
-Most programs with a failing step take its classes from modules that each run imports lazily anew.
+Most programs with a failing step take its classes from modules that each run imports again, lazily.
 
 Hundreds of executions run at once in one cluster, so that its requests are large batches.
 `make fuzz` runs 5,000 different programs, and other runs a few. TIMEBALL_REPLAY_SEED sets the first

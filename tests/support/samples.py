@@ -63,7 +63,7 @@ def save(files: dict[str, str], directory: Path) -> None:
 
 
 def import_apps(files: list[str]) -> list:
-    """Import the files anew, without a cluster, and return their apps."""
+    """Import the files again, without a cluster, and return their apps."""
     from timeball import App
 
     names = [file.removesuffix(".py").replace("/", ".") for file in files]

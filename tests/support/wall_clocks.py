@@ -1,7 +1,7 @@
 """A timetable's fires by brute force: step through time, read the clocks, and look.
 
 Nothing here is the product's. Each moment's wall time comes from `zoneinfo` (and the zone
-data that the product ships); the text of an expression is read anew, value by value; and
+data that the product ships); the text of an expression is read again, value by value; and
 the rules where clocks change are taken from their documentation, word for word:
 
 - a *fixed* expression (second, minute and hour begin with no `*`) does not fire at a wall

@@ -147,14 +147,9 @@ def preferred_wait_s(prefer: str) -> int:
 
 def preferred_asker(request: Request) -> tuple[str, int]:
     """Return the execution id and the token of the task that sends a request; else token 0."""
-    execution_id, _, token = _preferred(request.headers.get("prefer", ""), "asker").partition(".")
+    execution_id, _, token = preference(request, "asker").partition(".")
     is_valid = token.isascii() and token.isdigit() and len(token) < 19
     return execution_id, int(token) if is_valid else 0
-
-
-def preferred_declarer(request: Request) -> str:
-    """Return the percent-encoded name of the worker that sends a declaration; else ""."""
-    return _preferred(request.headers.get("prefer", ""), "declarer")
 
 
 def prefers(request: Request, name: str, value: str) -> bool:
@@ -175,7 +170,7 @@ def prefers_minimal(request: Request) -> bool:
 
 def asks_for_sensitive(request: Request) -> bool:
     """Return whether the client of a single job asks for its sensitive arguments."""
-    return _preferred(request.headers.get("prefer", ""), "sensitive") == "shown"
+    return prefers(request, "sensitive", "shown")
 
 
 class ClaimPreferences:

@@ -80,7 +80,7 @@ async def test_snapshot_is_taken_when_the_log_exceeds_its_byte_limit():
     await cluster.propose(bytes(990))
     await asyncio.sleep(1)
     taken = [cluster[name].consensus.stats.snapshots_taken for name in "abc"]
-    assert taken == [1, 1, 1], "it counts anew from the snapshot"
+    assert taken == [1, 1, 1], "it counts again from the snapshot"
 
 
 @virtual
@@ -109,7 +109,7 @@ async def test_snapshot_is_taken_when_load_ends_with_a_long_replay(monkeypatch):
     assert stats.last_snapshot_index == member.consensus.applied_index
     await load(45)
     await asyncio.sleep(60)
-    assert stats.snapshots_taken == 1, "it counts anew from the snapshot"
+    assert stats.snapshots_taken == 1, "it counts again from the snapshot"
 
 
 @virtual

@@ -10,7 +10,7 @@ from urllib.parse import unquote
 
 from timeball.client import messages
 from timeball.cluster.api.calls.call import ApiCall
-from timeball.cluster.api.encoding.handler_results import preferred_declarer
+from timeball.cluster.api.encoding.handler_results import preference
 from timeball.cluster.dispatch.worker_registry import UNKNOWN, Presence
 from timeball.cluster.state.schema.declarations import Declaration, app_of_module
 
@@ -54,4 +54,4 @@ def _may_declare(entry: Presence, known: Declaration) -> bool:
 
 
 def _worker_of(call: ApiCall) -> str:
-    return unquote(preferred_declarer(call.request))
+    return unquote(preference(call.request, "declarer"))

@@ -21,7 +21,6 @@ from timeball.cluster.state.store import Store, count_key
 def change(store: Store, execution: Execution, item: CheckpointWrite) -> Activity:
     """Apply a worker's request, and return the activity of its lease."""
     wanted = item.activity
-    heeds_pause = item.heeds_pause
     assert wanted is not None
     keeps_key = item.keeps_key and store.level >= TASK_WAITS
     if keeps_key and wanted is Activity.IDLE:
@@ -30,7 +29,7 @@ def change(store: Store, execution: Execution, item: CheckpointWrite) -> Activit
     if execution.table is None:
         return Activity.ACTIVE
     # Other workers would wait for this until their time limit, and lose a message to it.
-    if wanted is Activity.ACTIVE and heeds_pause and store.is_still():
+    if wanted is Activity.ACTIVE and item.heeds_pause and store.is_still():
         wanted = Activity.RETURNING  # it may pass the limits, but not the pause
     if wanted is Activity.RETURNING:
         if execution.table.activity is Activity.ACTIVE:  # a repeat

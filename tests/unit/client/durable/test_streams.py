@@ -550,6 +550,7 @@ async def large_writer() -> str:
 
 async def test_a_stream_that_waits_for_memory_goes_on_when_there_is_more(monkeypatch, caplog):
     monkeypatch.setattr(overdraft, "OVERDRAFT_BYTES", 200_000)
+    caplog.set_level("INFO", "timeball.worker")
     async with VirtualCluster(tasks=[large_writer]) as cluster:
         job = await start_stream_without_memory(cluster)
         assert "waits to write to a stream: the cluster's memory budget" in caplog.text
