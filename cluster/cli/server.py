@@ -242,7 +242,9 @@ def dev(
     except OSError as error:
         raise CommandFailed(f"{error.filename}: {error.strerror}", EXIT_CONFIG) from error
     companions = (
-        [Companion("the sample workload", write_end, "timeball.bench.sample")] if sample else []
+        [Companion("the sample workload", write_end, "timeball.cluster.dev.sample")]
+        if sample
+        else []
     )
     if worker_arguments:
         arguments = ("worker", "--reload", *worker_arguments)

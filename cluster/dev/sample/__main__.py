@@ -9,8 +9,8 @@ import time
 from contextlib import suppress
 from datetime import timedelta
 
-from timeball.bench.sample import tasks
 from timeball.client import After, Client, RateLimit, Task, TimeballError, Worker, Workflow
+from timeball.cluster.dev.sample import tasks
 
 WORKERS = {
     "web-1": ("mail", "payments"),
