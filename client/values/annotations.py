@@ -128,10 +128,12 @@ def attributes_of(cls: type) -> Sequence[str] | None:
     return None if attributes is None else [attribute.name for attribute in attributes]
 
 
-@functools.lru_cache(maxsize=1_024)
-def field_names(kind: Any) -> Sequence[str] | None:
-    """Like `attributes_of`, also for a Pydantic model."""
+def _names_of_fields(kind: Any) -> Sequence[str] | None:
     return list(kind.model_fields) if pydantic_models.is_model_class(kind) else attributes_of(kind)
+
+
+field_names: Callable[[Any], Sequence[str] | None] = functools.lru_cache(1_024)(_names_of_fields)
+"""Like `attributes_of`, also for a Pydantic model."""
 
 
 def fields_of(kind: Any) -> dict[str, Any] | None:

@@ -69,10 +69,11 @@ def create_workflow(store: Store, operation: CreateWorkflow) -> WorkflowResult:
     """Create a workflow, or return the one that holds its idempotency key."""
     # The draft is taken first, so that a repeat deletes it too.
     graph = take_graph(store, operation.part)
-    tenants = _tenants_of(store, operation.part.steps) if operation.key else ""
+    steps = operation.part.steps if operation.key else ()
+    tenants = _tenants_of(store, steps)
     key = _own_key(store, operation.key_scope, operation.key, operation.fingerprint, tenants)
     fingerprint = short_fingerprint(operation.fingerprint)
-    earlier = _find_keyed(store, operation.key_scope, key, operation.fingerprint)
+    earlier = find_keyed(store, operation.key_scope, operation.key, operation.fingerprint, steps)
     if earlier is not None:
         return earlier
     if isinstance(graph, WorkflowResult):
@@ -115,7 +116,12 @@ def find_keyed(
     `steps` are those of the graph's last part.
     """
     key = _own_key(store, scope, key, fingerprint, _tenants_of(store, steps))
-    return _find_keyed(store, scope, key, fingerprint)
+    known = _holder_of_key(store, scope, key, fingerprint)
+    if known is None:
+        return None
+    if known.fingerprint != short_fingerprint(fingerprint):
+        return WorkflowResult(ChangeStatus.TAKEN, 0, key)
+    return WorkflowResult(ChangeStatus.UNCHANGED, known.job)
 
 
 def _tenants_of(store: Store, steps: Sequence[StepDefinition]) -> str:
@@ -143,15 +149,6 @@ def _holder_of_key(store: Store, scope: str, key: str, fingerprint: bytes) -> Id
         # The first request may have come before the caller's API key was limited to queues.
         known = store.keys.find_repeated((_KEY_SPACE, key), fingerprint, store.log_time_ms)
     return known
-
-
-def _find_keyed(store: Store, scope: str, key: str, fingerprint: bytes) -> WorkflowResult | None:
-    known = _holder_of_key(store, scope, key, fingerprint)
-    if known is None:
-        return None
-    if known.fingerprint != short_fingerprint(fingerprint):
-        return WorkflowResult(ChangeStatus.TAKEN, 0, key)
-    return WorkflowResult(ChangeStatus.UNCHANGED, known.job)
 
 
 def start_workflow(
