@@ -264,10 +264,8 @@ class IdempotencyKeys:
 
     def has_overlong(self, now_ms: int, default_ms: int, max_ms: int) -> bool:
         """Return whether `cut_short` would remove a key."""
-        for order in self._orders.values():
-            if len(order) and _is_overlong(order.oldest, now_ms, default_ms, max_ms):
-                return True
-        return False
+        oldest = [order.oldest for order in self._orders.values() if len(order)]
+        return any(_is_overlong(key, now_ms, default_ms, max_ms) for key in oldest)
 
     def cut_short(self, now_ms: int, default_ms: int, max_ms: int, steps: int) -> None:
         """Remove up to `steps` keys that outlast this default window, or this longest one."""
