@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from msgspec import Meta, field
+from msgspec import UNSET, Meta, UnsetType, field
 
 from timeball.client.messages.base import (
     MAX_DELAY_MS,
@@ -90,6 +90,9 @@ class NotificationRulePut(Request, frozen=True, kw_only=True):
     Two notifications are at least `group_ms` apart, and up to 16 times that while the condition
     lasts. `include_output` adds the end of each dead job's output. Links begin with `ui_url`;
     default: the leader's web UI. `owner` names the tool or file that manages the rule.
+
+    With `by`, such as "06:00", a schedule is overdue while its last time before the latest 06:00
+    in its own time zone has not succeeded. It takes the place of `condition.for_ms`.
     """
 
     condition: NotificationCondition
@@ -99,6 +102,8 @@ class NotificationRulePut(Request, frozen=True, kw_only=True):
     include_output: bool = False
     ui_url: Annotated[str, Meta(max_length=500)] = ""
     owner: Annotated[str, Meta(max_length=64)] = ""
+    # It is no part of the condition, whose unknown fields an older client could not decode.
+    by: Annotated[str, Meta(max_length=32)] | UnsetType = UNSET
 
 
 class NotificationDelivery(Answer, frozen=True, kw_only=True):
@@ -136,6 +141,7 @@ class NotificationRuleView(Answer, frozen=True, kw_only=True):
     last_notification: NotificationDelivery | None
     version: str = ""
     """For `If-Match`. It changes with the definition that is shown here."""
+    by: str = ""
 
 
 class NotificationRuleList(Answer, frozen=True):

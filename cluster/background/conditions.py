@@ -8,14 +8,19 @@ So a rule that cannot be judged is left out of the result, which is not the same
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
 from timeball.client.messages import NotificationExample
 from timeball.cluster.background.notifications import has_sensitive, rewritten_name
+from timeball.cluster.health import done_by
 from timeball.cluster.health.diagnosis import Delay
 from timeball.cluster.health.schedule_health import UNHEALTHY
 from timeball.cluster.health.wait_causes import NOTICEABLE_MS, STUCK_CAUSES
 from timeball.cluster.health.waiting_runs import NEAR_PCT, filling_memory
 from timeball.cluster.maintenance.log_time import format_duration
+from timeball.cluster.schedule.errors import TimetableError
+from timeball.cluster.schedule.explain import local_time
+from timeball.cluster.schedule.zones import zone
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.queues import memory_warning
 from timeball.cluster.services.wait_reasons import extent_and_remedy
@@ -25,10 +30,14 @@ from timeball.cluster.state.indexes.memory import WARNING_PCT
 from timeball.cluster.state.model.records import ExecutionState, Job
 from timeball.cluster.state.model.task_schedules import FAILURE
 from timeball.cluster.state.schema import notifications
+from timeball.cluster.state.schema.definitions import Cron
 from timeball.cluster.state.schema.notifications import NotificationRule, matches
 
 Found = dict[str, NotificationExample]
 """The subjects of a condition, by name."""
+
+_LastTimes = dict[tuple[int, int, int], int | None]
+"""The last time of a schedule before a deadline, by job, version and deadline. Each is a search."""
 
 WORKERS_KNOWN_MS = 30_000
 """After this time a new leader has heard from every live worker, and has loaded the due jobs."""
@@ -54,6 +63,9 @@ class ConditionObserver:
         self._unhealthy_since: dict[int, int] = {}
         self._missing_since: dict[tuple[str, str], int] = {}
         """By the names of a rule and of a schedule that it does not find."""
+        self._deadlines: dict[Cron, int] = {}
+        """For one check, the latest of each series of deadlines."""
+        self._last_times: _LastTimes = {}
         self._faulty_since: dict[str, int] = {}
         """By queue, the last check before it had a fault that `_is_immediate`."""
         self._queues_checked_ms = 0
@@ -91,14 +103,24 @@ class ConditionObserver:
     async def _schedules(self, rules: Sequence[NotificationRule]) -> dict[str, Found]:
         found: dict[str, Found] = {rule.definition.name: {} for rule in rules}
         unhealthy_since: dict[int, int] = {}
+        last_times: _LastTimes = {}
+        self._deadlines = {}
+        by_age = [rule for rule in rules if not rule.definition.by]
+        by_time = [rule for rule in rules if rule.definition.by]
         key = ""
         while rules and (jobs := self._services.state.recurring.after(key, 100)):
             key = listing_key(jobs[-1])
             for job in jobs:
-                for rule, example in self._overdue(job, rules, unhealthy_since):
+                for rule, example in self._overdue(job, by_age, unhealthy_since):
                     found[rule.definition.name][example.name] = example
-                await self._count(4 + len(rules))
+                for rule in by_time:
+                    # A timetable that raises is parked, which the attention list shows.
+                    with suppress(TimetableError):
+                        if late := self._not_done(job, rule, last_times):
+                            found[rule.definition.name][late.name] = late
+                await self._count(4 + len(by_age) + 4 * len(by_time))
         self._unhealthy_since = unhealthy_since
+        self._last_times = last_times
         for rule, example in self._missing(rules):
             found[rule.definition.name][example.name] = example
         return found
@@ -119,7 +141,7 @@ class ConditionObserver:
                 key = (definition.name, name)
                 self._missing_since[key] = missing_since.get(key, now_ms)
                 missing_ms = now_ms - self._missing_since[key]
-                patience_ms = min(definition.condition.for_ms, MAX_MISSING_MS)
+                patience_ms = min(definition.condition.for_ms or MAX_MISSING_MS, MAX_MISSING_MS)
                 if missing_ms >= patience_ms or _is_reported(rule, name):
                     message = (
                         "No schedule has this name and passes the rule's filters. Compare the "
@@ -147,7 +169,7 @@ class ConditionObserver:
             unhealthy_since[job.id] = self._unhealthy_since.get(job.id, now_ms)
         age_ms = now_ms - (succeeded_ms or job.created_ms)
         name = schedule_name(job) or str(job.id)
-        text = self._describe_overdue(job, status, cause, age_ms)
+        text = f"No success for {format_duration(age_ms)}."
         for rule in rules:
             condition = rule.definition.condition
             unhealthy_ms = now_ms - unhealthy_since.get(job.id, now_ms)
@@ -160,18 +182,52 @@ class ConditionObserver:
             if recurrence.stopped and name in condition.schedules:
                 is_silent = bool(recurrence.paused_ms) and recurrence.pause_reason != FAILURE
             if not is_silent and age_ms >= condition.for_ms and is_confirmed:
-                queue = job.queue
-                task = job.options.task
-                yield rule, NotificationExample(
-                    name=name, id=str(job.id), queue=queue, task=task, message=text,
-                    given_name=rewritten_name(job),
-                )  # fmt: skip
+                yield rule, self._schedule_example(job, text, status, cause)
 
-    def _describe_overdue(self, job: Job, status: str, cause: str, age_ms: int) -> str:
+    def _not_done(
+        self, job: Job, rule: NotificationRule, last_times: _LastTimes
+    ) -> NotificationExample | None:
+        """Judge a schedule for a rule with `by`. A stopped one counts only if the rule names it."""
+        definition = rule.definition
+        recurrence = job.recurrence
+        assert recurrence is not None
+        name = schedule_name(job) or str(job.id)
+        if recurrence.stopped and name not in definition.condition.schedules:
+            return None
+        if recurrence.ended or not watches(definition, job, job.options):
+            return None
+        now_ms = self._services.now_ms()
+        deadlines = done_by.daily(definition.by, job)
+        if deadlines not in self._deadlines:
+            self._deadlines[deadlines] = done_by.latest_deadline(deadlines, now_ms)
+        key = (job.id, job.version, self._deadlines[deadlines])
+        if key not in self._last_times:
+            self._last_times[key] = done_by.last_time_before(job, self._deadlines[deadlines])
+        time_ms = last_times[key] = self._last_times[key]
+        if time_ms is None:
+            return None
+        is_undone = done_by.is_undone(job, time_ms, now_ms)
+        if not (_is_reported(rule, name) if is_undone is None else is_undone):
+            return None
+        local = local_time(time_ms, zone(deadlines.time_zone))
+        text = f"Its run for {local} has not succeeded by {definition.by}."
+        status, cause, _ = self._services.schedule_health(job)
+        return self._schedule_example(job, text, status, cause)
+
+    def _schedule_example(
+        self, job: Job, text: str, status: str, cause: str
+    ) -> NotificationExample:
         if status == "failing" and has_sensitive(self._services.state, job.queue, job.payload):
             # The rest is the error's message, which may quote a sensitive argument.
             cause = cause.partition(": ")[0]
-        return f"No success for {format_duration(age_ms)}. {cause}".strip()
+        return NotificationExample(
+            name=schedule_name(job) or str(job.id),
+            id=str(job.id),
+            queue=job.queue,
+            task=job.options.task,
+            message=f"{text} {cause}".strip(),
+            given_name=rewritten_name(job),
+        )
 
     async def _queues(self, rules: Sequence[NotificationRule]) -> dict[str, Found]:
         """Jobs may be older than their fault, as when the only worker of a backlog restarts."""

@@ -13,7 +13,9 @@ from collections.abc import Callable, Iterator
 
 from timeball.cluster.background.conditions import WORKERS_KNOWN_MS
 from timeball.cluster.background.notifier import MAX_DOUBLINGS, QUIET_GROUPS, TICK_S
+from timeball.cluster.health.done_by import daily
 from timeball.cluster.health.schedule_health import LATE_MS, UNHEALTHY
+from timeball.cluster.schedule.rules import first_after
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.schema.notifications import NOTIFICATION_TAG, OBSERVED
@@ -102,3 +104,6 @@ class RuleChecks:
             for job in schedules:
                 assert job.recurrence is not None
                 yield (job.recurrence.succeeded_ms or job.created_ms) + for_ms
+                if rule.definition.by:
+                    deadlines = daily(rule.definition.by, job)
+                    yield first_after(deadlines, self._services.now_ms()) or 0

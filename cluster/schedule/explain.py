@@ -122,7 +122,7 @@ def _explain(timetable: Timetable, at_ms: int, before_ms: int, offset_ms: int) -
     time_zone = time_zone or "UTC"
     return Fire(
         nominal_ms=at_ms,
-        local=_local(at_ms, zone(time_zone)),
+        local=local_time(at_ms, zone(time_zone)),
         time_zone=time_zone,
         due_ms=at_ms + offset_ms,
         excluded=False,
@@ -204,7 +204,7 @@ def _explain_gap(walls_s: Iterable[int], period: OffsetPeriod) -> str:
 def _exclusions_at(timetable: Timetable, at_ms: int) -> Iterator[str]:
     for position, exclusion in enumerate(timetable.exclusions):
         if coverage_at(exclusion, at_ms // 1000).covers:
-            local = _local(at_ms, zone(exclusion.time_zone))
+            local = local_time(at_ms, zone(exclusion.time_zone))
             yield f"excluded by exclusions[{position}]: " + _covered(exclusion, local)
 
 
@@ -214,7 +214,7 @@ def _covered(exclusion: Dates | Window, local: str) -> str:
     return f"the date {local[:10]} in {exclusion.time_zone}"
 
 
-def _local(at_ms: int, tz: Zone) -> str:
+def local_time(at_ms: int, tz: Zone) -> str:
     """Format the local time, with milliseconds unless they are zero."""
     offset_s = tz.offset(at_ms // 1000)
     wall = datetime.fromtimestamp(at_ms // 1000 + offset_s, UTC).replace(tzinfo=None)

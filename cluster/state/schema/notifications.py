@@ -78,6 +78,12 @@ class RuleDefinition(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ui_url: str = ""
     owner: str = ""
     scope: tuple[str, ...] = ()
+    by: str = ""  # feature level 24
+    """In place of the condition's `for_ms`: the time of day, as HH:MM, for a schedule's success."""
+
+    def stored(self) -> tuple[object, ...]:
+        """Return its fields, without `by` while that is unused."""
+        return astuple(self) if self.by else astuple(self)[:-1]
 
     def sees(self, queues: Iterable[str]) -> bool:
         """Whether the rule may report something that uses all these queues."""
@@ -163,4 +169,4 @@ class NotificationRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
             options = astuple(job.options)[: max(len(job.options.stored()), _LEVEL_6_OPTIONS)]
             job = replace(job, options=options)
         fields = astuple(job)[:-1]  # a rule's job has no tenant
-        return replace(self, definition=replace(self.definition, job=fields))
+        return replace(self, definition=replace(self.definition, job=fields).stored())

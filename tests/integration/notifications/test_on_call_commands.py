@@ -33,6 +33,8 @@ async def test_commands_point_out_a_short_task_name_and_take_an_execution_id(tmp
         rule = "notify put r --on schedule-overdue --slack --schedule"
         assert "Use default.shop.backup" in (await run(f"{rule} backup")).stderr
         assert "Use" not in (await run(f"{rule} default.shop.backup")).stderr
+        await run(f"{rule} default.shop.backup --by 06:00")
+        assert "not done by 06:00" in (await run("notify list")).stdout
         await client.cancel(nightly.job_id)
 
         await client.cancel(job.job_id)

@@ -415,6 +415,13 @@ async def test_user_can_create_test_edit_and_delete_a_notification_rule(admin, c
     await admin.shows("in queue pager")
     await admin.click("Edit rule on-call")
     assert await saved() == edited
+    await admin.click("Edit rule on-call")
+    await dialog.get_by_label("Not done by").fill("06:00")
+    edited = await saved()
+    assert (edited.by, edited.condition.for_ms) == ("06:00", None)
+    await admin.shows("A schedule is not done by 06:00")
+    await admin.click("Edit rule on-call")
+    assert await saved() == edited
 
     async with real_worker(client, tasks=[page_someone]):
         await admin.click("Test rule on-call")

@@ -42,7 +42,7 @@ const CONDITIONS = {
   job_died: { text: "A job dies", filters: JOB_FILTERS },
   workflow_failed: { text: "A workflow fails", filters: ["queues", "schedules", "workflows"] },
   schedule_overdue: {
-    text: "A schedule has had no success for too long",
+    text: "A schedule is overdue",
     filters: JOB_FILTERS,
     wait: ["Without a success for", 3_600_000],
   },
@@ -80,8 +80,9 @@ function definitionOf(values, rule, args) {
     condition: {
       kind: values.kind,
       ...Object.fromEntries(filters.map((name) => [name, patterns(name)])),
-      ...(wait && { for_ms: durationValue(values, "wait") }),
+      ...(wait && !values.by && { for_ms: durationValue(values, "wait") }),
     },
+    by: values.by || undefined,
     job: { ...rule?.job, ...call, queue: values.queue },
     group_ms: durationValue(values, "group"),
     send_cleared: "send_cleared" in values,
@@ -97,6 +98,7 @@ function RuleFields({ rule, args, tasks }) {
     kind: rule?.condition.kind ?? "job_died",
     channel: rule ? channelOf(rule.job) : "mail",
     task: rule?.job.task ?? "",
+    by: rule?.by ?? "",
   };
   const [values, setValues] = useState(/** @type {Record<string, string>} */ (initial));
   const { kind, channel, task } = values;
@@ -116,6 +118,8 @@ function RuleFields({ rule, args, tasks }) {
     html`<div key=${name}>
       ${field(name[0].toUpperCase() + name.slice(1), name, rule?.condition[name]?.join(", "), { placeholder: "All", api: `condition.${name}` })}
     </div>`;
+  const isSchedule = kind === "schedule_overdue";
+  const byHint = "A time of day in the schedule's zone, by which its last run must have succeeded.";
   const waitMs = kind === initial.kind ? rule?.condition.for_ms : null;
   const onInput = (/** @type {Event} */ event) => setValues(formValues(event));
   return html`<div class="columns" onInput=${onInput}>
@@ -127,7 +131,8 @@ function RuleFields({ rule, args, tasks }) {
         html`<div class="pair filter-pairs">${filters.map(filterField)}</div>
           <small>Names, or prefixes such as billing-*, separated by commas.</small>`
       }
-      ${wait && html`<div key=${kind}>${durationField(wait[0], "wait", waitMs ?? wait[1], { api: "condition.for_ms" })}</div>`}
+      ${isSchedule && field("Not done by (optional)", "by", values.by ?? initial.by, { type: "time", hint: byHint })}
+      ${wait && !(isSchedule && (values.by ?? initial.by)) && html`<div key=${kind}>${durationField(wait[0], "wait", waitMs ?? wait[1], { api: "condition.for_ms" })}</div>`}
       ${checkbox("Also say when it has cleared", "send_cleared", rule?.send_cleared ?? true)}
       ${kind === "job_died" && checkbox("Include the end of the job's output", "include_output", rule?.include_output)}
     </div>
