@@ -52,6 +52,7 @@ NOT_LOG_TIMES = fields(
     Deadlines="times",
     Declaration="resume_ms",
     Awaited="nominal_ms",
+    AwaitedTime="time_ms",
     KeyState="held_until_ms check_ms",
     LimitDefinition="held_until_ms",
     Job="executions",

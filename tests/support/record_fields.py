@@ -36,8 +36,10 @@ from timeball.cluster.state.schema.definitions import (
 )
 from timeball.cluster.state.schema.durable import (
     Awaited,
+    AwaitedTime,
     CheckpointKind,
     CheckpointWrite,
+    Ending,
     Parked,
     Suspension,
 )
@@ -446,6 +448,9 @@ def durable_state():
         awaited = Awaited(other.job.id, other.nominal_ms, (other.job.queue,))
         wait = CheckpointWrite(*driver.lease(run), "wait", CheckpointKind.CALL, awaited=awaited)
         driver.apply(WriteCheckpoints([wait]))
+        time = AwaitedTime("rates", 1_000, "1970-01-01T00:00:01+00:00")
+        day = msgspec.structs.replace(wait, name="day", awaited_time=time, archived=Ending(b"\x01"))
+        driver.apply(WriteCheckpoints([day]))
         driver.fail(driver.call(run, "failed"))
         if dies:
             driver.fail(run)

@@ -56,6 +56,7 @@ _CHILD_STATES: Final[dict[str, messages.ExecutionStateName]] = {
     durable.INTERRUPTED: "cancelled",
     durable.DEADLINE_ERROR: "cancelled",
     durable.CHILD_EXPIRED: "skipped",
+    durable.NO_RUN: "skipped",
 }
 
 _NAMES_SHOWN: Final = 3
@@ -276,13 +277,19 @@ def waits_of(caller: Caller, execution: Execution) -> list[messages.Wait] | None
             message=one.message,
             child_id=_child_id(_as_shown(caller, table, one)),
             limits=_limits_of(caller, one),
-            title=wait_in_words(one.name, KIND_NAMES[one.kind], one.message),
+            title=_wait_title(_as_shown(caller, table, one)),
             since_at=render_timestamp(one.created_ms),
         )
         for one in heapq.nsmallest(MAX_WAITS_SHOWN, pending, key=_deadline_ms)
         # This wait is the worker's own: it only starts a slow replay in time for a deadline.
         if not one.name.startswith(RESUME)
     ] or None
+
+
+def _wait_title(wait: Checkpoint) -> str:
+    if (time := wait.awaited_time) is not None:
+        return f"the run of schedule {time.schedule!r} for {time.local}"
+    return wait_in_words(wait.name, KIND_NAMES[wait.kind], wait.message)
 
 
 def cleanup_deadline(execution: Execution) -> str | None:
@@ -328,7 +335,7 @@ def _as_shown(caller: Caller, table: ExecutionTable, checkpoint: Checkpoint) -> 
     if checkpoint.name.startswith(LEARNED):  # it has copies from any queue of the worker's key
         return replace(checkpoint, value=b"")
     if checkpoint.awaited is not None and not caller.may_see_awaited(checkpoint.awaited):
-        return replace(checkpoint, awaited=None, value=b"", error=None)
+        return replace(checkpoint, awaited=None, awaited_time=None, value=b"", error=None)
     if checkpoint.child is None or caller.may_see_relative(table, checkpoint.child[0]):
         return checkpoint
     return replace(checkpoint, child=None, value=b"", error=None)
@@ -341,6 +348,8 @@ def _deadline_ms(checkpoint: Checkpoint) -> int:
 def _child_id(checkpoint: Checkpoint) -> str:
     child = checkpoint.child
     awaited = checkpoint.awaited
+    if checkpoint.awaited_time is not None and checkpoint.status is CheckpointStatus.PENDING:
+        return ""  # that time may have no run yet, or get another
     if awaited is not None and awaited.job:
         child = awaited.job, awaited.nominal_ms
     return "" if child is None else encode_execution_id(str(child[0]), child[1])

@@ -3,6 +3,7 @@
 # Compiled with mypyc.
 
 from timeball.cluster.state.apply import cancellation
+from timeball.cluster.state.apply.durable import waiters
 from timeball.cluster.state.apply.executions import touch_shared_line
 from timeball.cluster.state.apply.jobs import cancel_job
 from timeball.cluster.state.model.records import ExecutionState, Job, JobState
@@ -80,6 +81,7 @@ def _delete_job(store: Store, job_id: int, operation: CancelJobs) -> CancelStatu
         return cancel_job(store, job_id, operation.force)
     job = spared.job
     store.end_timetable(job)
+    waiters.review_times(store, job)
     if job.recurrence is not None:
         job.recurrence.deleted = True
     job.state = JobState.CANCELLED  # for the moment, so that no run is given the turn of another

@@ -27,7 +27,7 @@ from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.apply import budget, cancellation, unused_keys
 from timeball.cluster.state.apply.debounce import debounced_due_ms, merge, refusal_of_merge
-from timeball.cluster.state.apply.durable import endings
+from timeball.cluster.state.apply.durable import endings, waiters
 from timeball.cluster.state.apply.executions import add_execution, free_key_if_idle
 from timeball.cluster.state.indexes.dedup import RememberedRequest
 from timeball.cluster.state.indexes.idempotency_keys import (
@@ -630,6 +630,7 @@ def cancel_job(store: Store, job_id: int, force: bool = False, why: str = "") ->
         return CancelStatus.FINISHED
     if job.state is JobState.ACTIVE:
         store.end_timetable(job)
+        waiters.review_times(store, job)
         job.state = JobState.CANCELLED
         store.events.of_job(job, EventKind.JOB_CANCELLED, why)
     elif not force:  # it is cancelled already, and a repeat must not cut its clean-ups short

@@ -7,6 +7,7 @@ have counted the times since then.
 
 from msgspec.structs import replace
 
+from timeball.cluster.state.apply.durable import waiters
 from timeball.cluster.state.apply.executions import add_execution, complete_if_idle, skip_occurrence
 from timeball.cluster.state.apply.job_updates import put_job
 from timeball.cluster.state.apply.jobs import create
@@ -104,6 +105,7 @@ def _take_waiting_runs(store: Store, old: Job, job: Job, covered_ms: int) -> Non
     target = job.recurrence
     assert source is not None
     assert target is not None
+    waiters.follow_move(store, old, job, is_movable)
     store.end_timetable(old)
     source.deleted = True
     passed_over = _times_passed_over(store, job, target)
@@ -139,6 +141,7 @@ def _take_waiting_runs(store: Store, old: Job, job: Job, covered_ms: int) -> Non
         skip_occurrence(store, run, OutcomeKind.SKIPPED, MOVED)
     assert isinstance(job.executions, Runs)
     job.executions.sort()
+    waiters.review_times(store, job)
     if old.state is JobState.ACTIVE:
         complete_if_idle(store, old)
 

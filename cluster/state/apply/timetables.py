@@ -17,6 +17,7 @@ from msgspec.structs import astuple
 from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.apply import budget
+from timeball.cluster.state.apply.durable import waiters
 from timeball.cluster.state.apply.executions import (
     add_execution,
     complete_if_idle,
@@ -154,6 +155,7 @@ def _advance(store: Store, item: _Step) -> AdvanceResult:
 
 def _end(store: Store, job: Job) -> None:
     store.end_timetable(job)
+    waiters.review_times(store, job)
     if store.level >= feature_levels.ENDED_SCHEDULES:
         store.ended_schedules.remember(job, store.level, store.log_time_ms)
     complete_if_idle(store, job)

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from timeball.cluster.state.indexes.deadlines import counts_from_ms
 from timeball.cluster.state.model import timetables
+from timeball.cluster.state.model.latest_runs import active_run
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.requests import status_of
 from timeball.cluster.state.model.transitions import TERMINAL
@@ -108,6 +109,11 @@ def wait_of(store: Store, call: Checkpoint) -> Wait:
     """Return what a pending checkpoint waits for."""
     if call.child is not None:
         return Wait(WaitKind.CHILD, find(store, *call.child))
+    if call.awaited is not None and call.awaited_time is not None:
+        job = store.jobs.get(call.awaited.job)
+        if job is None or job.recurrence is None:
+            return Wait(WaitKind.JOB)
+        return Wait(WaitKind.JOB, active_run(job.recurrence, call.awaited_time.time_ms))
     if call.awaited is not None:
         return Wait(WaitKind.JOB, find(store, call.awaited.job, call.awaited.nominal_ms))
     if (reply := awaited_by(call.message)) is None:

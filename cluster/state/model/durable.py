@@ -48,6 +48,7 @@ RECORD_BYTES: Final = 400
 _ID_BYTES: Final = 120
 _PIN_BYTES: Final = 250
 _AWAITED_BYTES: Final = 800
+_AWAITED_TIME_BYTES: Final = 200
 """Includes the waiter's place in `DurableIndex`."""
 _USE_BYTES: Final = 250
 _LEVEL_7_FIELDS = 11
@@ -571,6 +572,8 @@ def checkpoint_bytes(checkpoint: Checkpoint) -> int:
     size = len(checkpoint.value) + _text_bytes(texts)
     if checkpoint.awaited is not None:
         size += _AWAITED_BYTES + _text_bytes("".join(checkpoint.awaited.queues))
+    if (time := checkpoint.awaited_time) is not None:
+        size += _AWAITED_TIME_BYTES + _text_bytes(time.schedule + time.local)
     if checkpoint.acquisition is not None:
         size += uses_bytes(checkpoint.acquisition.uses)
     return size

@@ -107,6 +107,18 @@ class Awaited(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """It is a child of the execution that this one continues."""
 
 
+class AwaitedTime(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The time of a schedule for whose latest run a call waits; see `model.awaited_times`.
+
+    `Awaited` has the schedule's job, and once the wait has ended, the nominal time of that run.
+    """
+
+    schedule: str
+    time_ms: int
+    local: str
+    """The time as it is shown: ISO 8601, in the schedule's zone."""
+
+
 class Ending(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The result of an execution, or why it has none."""
 
@@ -150,6 +162,7 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Where the call was made, such as its function and branch. Only workers interpret it."""
     sent_by_key_ms: int = 0  # feature level 23
     """When the message of a receive was sent, if it is `by_key`. It is so again once dropped."""
+    awaited_time: AwaitedTime | None = None  # feature level 24
 
     @property
     def end_ms(self) -> int:
@@ -176,6 +189,8 @@ CHILD_EXPIRED: Final = "ChildExpired"
 DEADLINE_ERROR: Final = "DeadlineExceeded"
 """The child was cancelled at its deadline. Notifications use this error type too."""
 CHILD_RESULT_TOO_LARGE: Final = "ChildResultTooLarge"
+NO_RUN: Final = "NoRun"
+"""The schedule that a call waits for will have no run for that time."""
 CHILD_UNKNOWN: Final = "ChildUnknown"
 """The child ended and left memory while its parent was only in the archive."""
 DEADLOCK: Final = "Deadlock"
@@ -395,6 +410,7 @@ class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """With `activity`: the task waits in the middle of its code, so its key must not be free."""
     borrower: tuple[int, int] | None = None
     """With `keeps_key`: the execution that it waits for, and that may use its key meanwhile."""
+    awaited_time: AwaitedTime | None = None  # feature level 24
 
 
 class Suspension(msgspec.Struct, frozen=True, array_like=True, gc=False):

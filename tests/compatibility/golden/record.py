@@ -812,6 +812,40 @@ class Recorder:
         append(BackfillJob(job.id, job.version, [], [repeat], successes=[now_ms - 240_000]))
         assert self.machine.execution(job.id, now_ms + 1) is not None
 
+    def record_awaited_times(self) -> None:
+        """Append waits for three times of a schedule: one is run, one never, one still waits."""
+
+        def append(*chosen: AnyOperation) -> None:
+            self.apply(self.entries[-1][0] + 1, list(chosen))
+
+        now_ms = self.machine.log_time_ms
+        timetable = Timetable((Every(60_000, now_ms),))
+        rates = NewJob("rates", b"\x01", now_ms + 60_000, timetable=timetable)
+        append(CreateJobs("", [rates, rates, NewJob("waits-for-rates", b"\x01")]))
+        kept, ended = (x.job for x in self.machine.list_executions(queue="rates", limit=2).items)
+        (waiter,) = self.machine.list_executions(queue="waits-for-rates", limit=1).items
+        append(Claim("w0", "", 60_000, [(waiter.job.id, waiter.nominal_ms)]))
+        past_ms = now_ms - 60_000
+        for name, job, time_ms in (("a", kept, past_ms), ("b", ended, past_ms), ("c", kept, 1)):
+            wait = durable.CheckpointWrite(
+                *(waiter.job.id, waiter.nominal_ms, waiter.token, name),
+                kind=durable.CheckpointKind.CALL,
+                awaited=durable.Awaited(job.id, time_ms, ("rates",)),
+                awaited_time=durable.AwaitedTime("rates", time_ms, "é"),
+            )
+            append(operations.WriteCheckpoints([wait]))
+        append(BackfillJob(kept.id, kept.version, [past_ms]), CancelJobs([ended.id]))
+        append(Claim("w0", "", 60_000, [(kept.id, past_ms)]))
+        token = self.machine.execution(kept.id, past_ms).token
+        append(operations.Succeed([operations.Success(kept.id, past_ms, token, b"\x02")]))
+        statuses = [one.status.name for one in waiter.table.checkpoints.values()]
+        assert statuses == ["DONE", "FAILED", "PENDING"]
+        job = NewJob("mail", b"\x80", options=Options(tags=(notifications.NOTIFICATION_TAG,)))
+        condition = notifications.Condition(notifications.SCHEDULE_OVERDUE)
+        rule = notifications.RuleDefinition("late", condition, job, 1_000, by="06:00")
+        append(operations.PutNotificationRule(rule))
+        assert "late" in self.machine.notification_rules
+
     def record_kept_arguments(self) -> None:
         """Append a run of a schedule that ends with a checkpoint. Retention must not follow it."""
 
@@ -1508,6 +1542,7 @@ def main() -> None:
     recorder.record_parking()
     recorder.record_longer_timeouts()
     recorder.record_repeats()
+    recorder.record_awaited_times()
     recorder.record_kept_arguments()
     recorder.record_rounds()
     recorder.record_erasures()

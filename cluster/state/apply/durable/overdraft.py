@@ -73,6 +73,7 @@ from typing import Final
 
 from timeball.cluster.state.apply import budget
 from timeball.cluster.state.apply.durable.tables import table_of
+from timeball.cluster.state.apply.waits import wait_of
 from timeball.cluster.state.indexes.key_holders import key_right
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
@@ -338,10 +339,8 @@ def needed_by(store: Store, executions: list[Execution]) -> list[Execution]:
         job_ids = [*one.table.children.values(), *one.table.awaited.values()]
         jobs = [store.jobs.get(job_id) for job_id in job_ids]
         others: list[object] = [job.executions for job in jobs if job is not None]
-        for name in one.table.awaited:  # it may be one run of a schedule
-            awaited = one.table.checkpoints[name].awaited
-            assert awaited is not None
-            others.append(store.execution(awaited.job, awaited.nominal_ms))
+        # An awaited job may be a schedule, of which only one run is needed.
+        others += [wait_of(store, one.table.checkpoints[x]).other for x in one.table.awaited]
         for other in [*others, *_asked_by(store, one)]:
             if isinstance(other, Execution) and other not in seen:
                 seen.add(other)

@@ -5,8 +5,11 @@ derives them from the tables of unfinished executions.
 
 Such a call names its job in another field than a child, so no rule for children reaches it. A
 waiter without room for the result loses its wait, and asks again when it has room.
+
+A call with an `awaited_time` waits for whichever run of a schedule is the latest of that time.
 """
 
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from msgspec.structs import replace
@@ -14,13 +17,16 @@ from msgspec.structs import replace
 from timeball.cluster.state.apply import waits
 from timeball.cluster.state.apply.budget import may_grow
 from timeball.cluster.state.apply.durable import backpressure, endings, overdraft, tables
+from timeball.cluster.state.model.awaited_times import outcome_of_time
 from timeball.cluster.state.model.durable import ExecutionTable
-from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job
+from timeball.cluster.state.model.run_facts import time_of
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.state.schema.durable import (
     CHILD_UNKNOWN,
     Awaited,
+    AwaitedTime,
     Checkpoint,
     CheckpointStatus,
     Ending,
@@ -34,17 +40,24 @@ UNKNOWN: Final = Ending(
 
 def awaited_by(store: Store, call: Checkpoint) -> Execution | None:
     """Return the execution that a call waits for, if it is in memory and is not its child."""
-    if call.awaited is None:
-        return None
-    return waits.find(store, call.awaited.job, call.awaited.nominal_ms)
+    return None if call.awaited is None else waits.wait_of(store, call).other
 
 
 def new_wait(
-    store: Store, pending: Checkpoint, awaited: Awaited, archived: Ending | None
+    store: Store,
+    pending: Checkpoint,
+    awaited: Awaited,
+    time: AwaitedTime | None,
+    archived: Ending | None,
 ) -> Checkpoint | None:
     """Return the checkpoint to store; None if the job has left memory since the leader looked."""
-    call = replace(pending, awaited=awaited)
+    call = replace(pending, awaited=awaited, awaited_time=time)
     other = None if archived is not None else awaited_by(store, call)
+    if time is not None and archived is None:
+        outcome = outcome_of_time(store.jobs.get(awaited.job), time.time_ms)
+        if outcome is None:
+            return call
+        other = outcome if isinstance(outcome, Execution) else None
     if other is not None and other.state not in TERMINAL:
         return call
     if other is not None:
@@ -83,18 +96,63 @@ def execution_ended(store: Store, ended: Execution) -> None:
     index.forget_waits(ended)
     if job_id not in index.waiters:
         return
+    for waiter, call in _waits_for(store, job_id):
+        assert call.awaited is not None
+        if call.awaited_time is not None:
+            if call.awaited_time.time_ms == time_of(ended):
+                _review(store, waiter, call, ended.job)
+        # A one-shot job may have been rescheduled, which changes its nominal time.
+        elif ended.job.recurrence is None or call.awaited.nominal_ms == ended.nominal_ms:
+            store.will_change(waiter)
+            _deliver(store, waiter, call, ended)
+
+
+def review_times(store: Store, job: Job) -> None:
+    """End those waits for a schedule's times that its end, or its move, has decided."""
+    for waiter, call in _waits_for(store, job.id):
+        if call.awaited_time is not None:
+            _review(store, waiter, call, job)
+
+
+def follow_move(store: Store, old: Job, new: Job, moves: Callable[[Execution], bool]) -> None:
+    """Let the waits for a schedule's times go to its new job, unless their run stays in the old."""
+    assert new.recurrence is not None
+    for waiter, call in _waits_for(store, old.id):
+        run = awaited_by(store, call)
+        if call.awaited_time is None or (run is not None and not moves(run)):
+            continue
+        assert call.awaited is not None
+        store.will_change(waiter)
+        awaited = replace(call.awaited, job=new.id)
+        time = replace(call.awaited_time, schedule=new.recurrence.name)
+        tables.table_of(store, waiter).put(replace(call, awaited=awaited, awaited_time=time))
+        store.recharge(waiter)
+        store.durable.add_waiter(waiter, new.id)
+
+
+def _waits_for(store: Store, job_id: int) -> Iterator[tuple[Execution, Checkpoint]]:
+    """Yield the pending calls that wait for a job, and forget the waiters that have none left."""
+    index = store.durable
     # Sorted, because a node that has loaded a snapshot has them in another order.
-    for waiter in sorted(index.waiters[job_id], key=lambda one: (one.job.id, one.nominal_ms)):
+    for waiter in sorted(index.waiters.get(job_id, ()), key=lambda x: (x.job.id, x.nominal_ms)):
         table = tables.table_of(store, waiter)
         for name in sorted(name for name, job in table.awaited.items() if job == job_id):
-            call = table.checkpoints[name]
-            assert call.awaited is not None
-            # A one-shot job may have been rescheduled, which changes its nominal time.
-            if ended.job.recurrence is None or call.awaited.nominal_ms == ended.nominal_ms:
-                store.will_change(waiter)
-                _deliver(store, waiter, call, ended)
+            yield waiter, table.checkpoints[name]
         if job_id not in table.awaited.values():
             index.discard_waiter(waiter, job_id)
+
+
+def _review(store: Store, waiter: Execution, call: Checkpoint, job: Job) -> None:
+    """End the wait for a time, if its schedule has an outcome for it."""
+    assert call.awaited_time is not None
+    outcome = outcome_of_time(job, call.awaited_time.time_ms)
+    if outcome is None:
+        return
+    store.will_change(waiter)
+    if isinstance(outcome, Execution):
+        _deliver(store, waiter, call, outcome)
+    else:
+        _settle(store, waiter, call, outcome)
 
 
 def _deliver(store: Store, waiter: Execution, call: Checkpoint, ended: Execution) -> None:
@@ -134,7 +192,8 @@ def wait_again(store: Store, waiter: Execution) -> None:
     """Take up the pending waits of an execution that has just been replayed or continued.
 
     A wait whose job has left memory is dropped, so that the worker has it read from the archive.
-    For a call, that would create a second child.
+    For a call, that would create a second child. A wait for a time is dropped too, because its
+    schedule may have another job by now.
     """
     table = tables.table_of(store, waiter)
     for key in table.requests:
@@ -143,7 +202,9 @@ def wait_again(store: Store, waiter: Execution) -> None:
         call = table.checkpoints[name]
         other = awaited_by(store, call)
         assert call.awaited is not None
-        if other is not None and other.state not in TERMINAL:
+        if call.awaited_time is not None:
+            table.drop({name})
+        elif other is not None and other.state not in TERMINAL:
             note_wait(store, waiter, call)
         elif other is not None:
             _deliver(store, waiter, call, other)

@@ -131,8 +131,12 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
     elif message is not None:
         checkpoint = replace(_received(checkpoint, message), finished_ms=store.log_time_ms)
     if item.awaited is not None:
+        time = item.awaited_time if store.level >= feature_levels.AWAITED_TIMES else None
+        wait = waiters.new_wait(
+            store, checkpoint, awaited=item.awaited, time=time, archived=item.archived
+        )
         # The job has left memory meanwhile. The retry finds its outcome in the archive.
-        if (wait := waiters.new_wait(store, checkpoint, item.awaited, item.archived)) is None:
+        if wait is None:
             return Written(WriteStatus.NO_ROOM, refusal=ChangeStatus.OUTDATED)
         checkpoint = wait
     size = checkpoint_bytes(checkpoint)
