@@ -4,7 +4,8 @@ Each layer imports only those below it, which `make layers` checks.
 
     run         implements the methods that `base.async_calls` gives an `ExecutionContext`
     methods/    carries out each kind of call; start with `call_runner`
-    replay/     decides when a run waits or suspends, and keeps a replay on the first run's path
+    replay/     decides when a run waits or suspends, and keeps a replay on the first run's path;
+                start with `waits` and `suspender`
     record/     names, encodes and writes checkpoints and streams
     observed/   infers what a handler is doing from frames, closures and asyncio's private state
     errors      the public exceptions

@@ -5,7 +5,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from timeball.client.durable.base.suspension import Suspended
-from timeball.client.durable.observed.branches import mark_as_root, observe_handlers
+from timeball.client.durable.observed.branches import mark_as_root
+from timeball.client.durable.observed.timers import observe_handlers
 from timeball.client.handlers.context import CURRENT, ExecutionContext
 from timeball.client.handlers.executors import HandlerSpec, call_plain
 from timeball.client.middleware import HandlerMiddleware, call_through

@@ -220,7 +220,7 @@ class Enqueues:
             result = await send_new(args, kwargs)
             self._add_unlogged()
             return result
-        # `Waits` does not force a suspension while this is positive, or the change would go
+        # `Suspender` does not force a suspension while this is positive, or the change would go
         # unlogged.
         with _lock:
             self.in_flight += 1

@@ -272,11 +272,8 @@ class _Share:
         for call, fields in writes:
             self._decision.raise_if_stopped(blocking)
             # The run must not suspend while this write is on its way.
-            self._waits.add_in_flight(1)
-            try:
+            with self._waits.open_calls.flying():
                 await self._table.write(call, fields, blocking)
-            finally:
-                self._waits.add_in_flight(-1)
 
 
 def _has_key(limit: AnyLimit) -> bool:

@@ -1,104 +1,41 @@
-"""Relates the asyncio tasks of a handler: their order, their timers, and what they wait for.
+"""Answers a durable run's questions about the asyncio tasks of its handler.
 
-The worker records which task has started which (`base.task_tree`), and here their timers. A plain
-handler may run a loop of its own, which the worker does not observe. All tasks of such a loop count
-as the handler's.
+A *branch* is an asyncio task or a thread that runs a handler's code. The handler's own task is the
+*root*, and the tasks that descend from it are its *family*. A *tick* is a number from one counter,
+which says which of two events in this process came first. Example:
 
-Timers are recorded so that a task's deadlines survive a suspension (`replay.interruptions`). Every
-library ends a time limit from `loop.call_at` or `loop.call_later`, so those two are wrapped. A
-timer is recorded before its task makes a durable call, because the limit begins before that.
+    async def ship():                                       root
+        async with asyncio.timeout(60):                     ├── a timer, at tick 7
+            await asyncio.gather(pack(), label())           ├── the task "1.", at tick 8
+                                                            └── the task "2.", at tick 9
+
+The timer `encloses` both tasks, because it is older. What the root did before tick 8 `is_ordered`
+before all that they do, but the two may overtake each other in a replay. While `pack` waits for a
+message and `label` reads a socket, the root `is_working`, and so must not suspend.
+
+The answers come from the records of `base.task_tree` and `timers`. Those are complete only in an
+*observed* loop, which is the worker's. A plain handler may run a loop of its own. That one serves
+no other job, so all of its tasks count as the handler's.
 """
 
 import asyncio
 import math
-import sys
 import threading
-from collections.abc import Callable, Collection, Iterator
-from contextvars import Context, ContextVar
-from functools import partial
-from typing import Any
-from weakref import WeakKeyDictionary
+from collections.abc import Collection, Iterator
+from itertools import pairwise
 
-from timeball.client.durable.base.task_tree import FAMILIES, ORIGINS, TICKS
-from timeball.client.durable.base.variables import INSIDE
+from timeball.client.durable.base.task_tree import FAMILIES, ORIGINS
 from timeball.client.durable.observed import introspection
-from timeball.client.handlers.context import CURRENT
-from timeball.client.handlers.exits import contain_exits, is_observed
+from timeball.client.durable.observed.introspection import Future
+from timeball.client.durable.observed.introspection import Task as Task
+from timeball.client.durable.observed.timers import TIMERS, HandlerTimer
+from timeball.client.handlers.exits import is_observed
 
-_NOT_DEADLINES = ("asyncio.futures", "timeball.")
-"""The modules of the callbacks of `asyncio.sleep`, and of the worker's own timers."""
 SPREAD_STEPS = 16
 """Loop iterations in which a cancellation gets through nested task groups."""
-WRITING = ContextVar("timeball_writing", default=False)
-"""Whether the worker is writing a checkpoint in a handler's task. Its timers are its own."""
-Task = asyncio.Task[Any]
-Future = asyncio.Future[Any]
 
 
-class HandlerTimer:
-    """A timer that a handler's task has set outside a checkpoint. It is the loop's callback.
-
-    Attributes:
-        when: Its time on the loop's clock.
-        name: Its name in every replay, once it has enclosed a durable call.
-    """
-
-    # `TIMERS` holds timers weakly, so that one is freed with the loop's handle.
-    __slots__ = ("__weakref__", "_args", "_context", "callback", "handle", "name", "task", "when")
-
-    def __init__(
-        self, task: asyncio.Task[Any], when: float, callback: Callable[..., object], args: Any
-    ) -> None:
-        self._context = CURRENT.get()
-        self.task = task
-        self.when = when
-        self.callback = callback
-        self._args = args
-        self.handle: asyncio.Handle | None = None
-        self.name = ""
-        if self._context.durable is not None:
-            self._context.durable.note_timer(self)
-        TIMERS.setdefault(task, WeakKeyDictionary())[self] = next(TICKS)
-
-    @property
-    def is_live(self) -> bool:
-        """Whether it has neither fired nor been cancelled."""
-        return self.handle is not None and not self.handle.cancelled()
-
-    @property
-    def callback_name(self) -> str:
-        """The library's private name for the callback, such as asyncio's `_on_timeout`."""
-        return getattr(self.callback, "__name__", "")
-
-    def __call__(self) -> None:
-        self._fire(partial(self.callback, *self._args))
-
-    def expire(self) -> None:
-        """Fire now, because its time has passed in an earlier run."""
-        if self.handle is None or self.handle.cancelled():
-            return
-        self.handle.cancel()
-        # anyio is optional, and a timer can be its own only if the program has imported it.
-        anyio = sys.modules.get("anyio")
-        scope = getattr(self.callback, "__self__", None)
-        if anyio is not None and isinstance(scope, anyio.CancelScope):  # it checks the clock
-            self._fire(partial(setattr, scope, "deadline", self.task.get_loop().time()))
-        else:
-            self()
-
-    def _fire(self, action: Callable[[], object]) -> None:
-        self.handle = None
-        # The run may have begun since the timer was set. It must record what the timer interrupts.
-        if self._context.durable is None:
-            action()
-        else:
-            self._context.durable.fire(self, action)
-
-
-TIMERS: WeakKeyDictionary[asyncio.Task[Any], WeakKeyDictionary[HandlerTimer, int]] = (
-    WeakKeyDictionary()
-)
-"""The timers of each task, oldest first, with the value of `TICKS` when they were set."""
+# --- the tree --------------------------------------------------------------------------------
 
 
 def mark_as_root() -> None:
@@ -106,41 +43,6 @@ def mark_as_root() -> None:
     if (task := asyncio.current_task()) is not None:
         ORIGINS.pop(task, None)
         TIMERS.pop(task, None)  # the limits of middleware are those of one run
-
-
-def observe_handlers(loop: asyncio.AbstractEventLoop) -> None:
-    """Record the tasks and timers of a loop's handlers from now on, and contain their exits."""
-    if is_observed(loop):
-        return
-    contain_exits(loop)
-    at = loop.call_at
-    later = loop.call_later
-
-    def call_at(when: float, callback: Any, *args: Any, context: Context | None = None) -> Any:
-        if (task := _task_to_record(loop, callback)) is None:
-            return at(when, callback, *args, context=context)
-        timer = HandlerTimer(task, when, callback, args)
-        timer.handle = at(when, timer, context=context)
-        return timer.handle
-
-    def call_later(delay: float, callback: Any, *args: Any, context: Context | None = None) -> Any:
-        if (task := _task_to_record(loop, callback)) is None:
-            return later(delay, callback, *args, context=context)
-        timer = HandlerTimer(task, loop.time() + delay, callback, args)
-        timer.handle = later(delay, timer, context=context)
-        return timer.handle
-
-    # The methods are replaced on the instance, because the application may have created the loop.
-    vars(loop).update(call_at=call_at, call_later=call_later)
-
-
-def _task_to_record(loop: asyncio.AbstractEventLoop, callback: object) -> asyncio.Task[Any] | None:
-    if CURRENT.get(None) is None or type(callback) is HandlerTimer:  # one method may call the other
-        return None
-    # A replay skips a checkpoint's function, so it never sets that function's timers again.
-    if INSIDE.get() or introspection.module_of(callback).startswith(_NOT_DEADLINES):
-        return None
-    return None if WRITING.get() else asyncio.current_task(loop)
 
 
 def current_branch(blocking: bool = False) -> object:
@@ -153,37 +55,41 @@ def current_branch(blocking: bool = False) -> object:
 
 
 def root_of(task: Task) -> Task:
-    """Return the task in which the handler itself runs."""
+    """Return the root of a task's family."""
     origin = ORIGINS.get(task)
     return (origin and origin.root()) or task
 
 
 def path_of(task: Task | None) -> str:
-    """Return what names a task that a handler has started, in every replay; else ""."""
+    """Return the name that a task has in every replay, such as "2.1."; "" if it has none."""
     origin = None if task is None else ORIGINS.get(task)
     return "" if origin is None else origin.path
 
 
 def is_alone(branch: object) -> bool:
-    """Whether this is a handler's own task, and all tasks that it has started have ended."""
+    """Whether this is a root, and all tasks that it has started have ended."""
     if not isinstance(branch, asyncio.Task) or root_of(branch) is not branch:
         return False
-    if not is_observed(loop := branch.get_loop()):
+    loop = branch.get_loop()
+    if not is_observed(loop):
         return len(asyncio.all_tasks(loop)) <= 1
     return all(each.done() for each in FAMILIES.get(branch, ()))
 
 
 def roots_of(tasks: Collection[Task]) -> set[Task]:
     """Return the tasks that must rest before these can suspend, and that are then cancelled."""
-    loops = {loop for task in tasks if not is_observed(loop := task.get_loop())}
-    return set(map(root_of, tasks)).union(*map(asyncio.all_tasks, loops))
+    roots = set(map(root_of, tasks))
+    for loop in {task.get_loop() for task in tasks}:
+        if not is_observed(loop):
+            roots |= asyncio.all_tasks(loop)
+    return roots
 
 
 def family_of(tasks: Collection[Task]) -> Iterator[Task]:
-    """Yield all tasks of the handlers of these tasks."""
+    """Yield all tasks of the handlers of these tasks, with their roots."""
     for root in roots_of(tasks):
         yield root
-        yield from list(FAMILIES.get(root, ()))
+        yield from list(FAMILIES.get(root, ()))  # a copy, because the caller may start a task
 
 
 def lineage(task: Task | None) -> Iterator[Task]:
@@ -194,20 +100,29 @@ def lineage(task: Task | None) -> Iterator[Task]:
         task = None if origin is None else origin.parent()
 
 
+def _child_towards(ancestor: Task, task: Task) -> Task | None:
+    """Return the child of `ancestor` that is this task, or from which it descends."""
+    return next((child for child, parent in pairwise(lineage(task)) if parent is ancestor), None)
+
+
 def is_ordered(earlier: object, at: int, later: object) -> bool:
     """Whether what the branch `earlier` did at the tick `at` precedes `later` in every replay."""
-    if not (isinstance(earlier, asyncio.Task) and isinstance(later, asyncio.Task)):
-        return earlier is later
-    if earlier is later or (earlier.done() and later in lineage(earlier)):
+    if earlier is later:
         return True
-    if (origin := ORIGINS.get(later)) is None:
+    if not (isinstance(earlier, asyncio.Task) and isinstance(later, asyncio.Task)):
+        return False  # the order of threads is not recorded
+    if earlier.done() and later in lineage(earlier):
+        return True  # a task is taken to have waited for a descendant that has ended
+    if later not in ORIGINS:
         return False
-    ancestors = list(lineage(later))
-    if earlier in ancestors:  # its child on the way to `later` must be newer
-        return ORIGINS[ancestors[ancestors.index(earlier) - 1]].tick > at
+    if (child := _child_towards(earlier, later)) is not None:
+        return ORIGINS[child].tick > at
+    # Otherwise `earlier` must have ended, and `later` must be in a part of the tree that was begun
+    # after `at`. That part starts below the nearest ancestor that both have.
     shared = set(lineage(earlier))
-    own = [task for task in ancestors if task not in shared and task in ORIGINS]
-    return earlier.done() and (ORIGINS[own[-1]] if own else origin).tick > at
+    own = [task for task in lineage(later) if task not in shared and task in ORIGINS]
+    top = own[-1] if own else later
+    return earlier.done() and ORIGINS[top].tick > at
 
 
 # --- timers ----------------------------------------------------------------------------------
@@ -217,20 +132,24 @@ def timers_around(task: Task) -> list[HandlerTimer]:
     """Return the live timers of a task, and those of its ancestors that enclose it."""
     if not TIMERS:
         return []
+    # Each call of a script is a root although it has a parent, whose timers are not its limits.
     owners = [each for each in lineage(task) if each in TIMERS and root_of(each) is root_of(task)]
     timers = [timer for owner in owners for timer in list(TIMERS.get(owner, ()))]
     return [timer for timer in timers if timer.is_live and encloses(timer, task)]
 
 
 def encloses(timer: HandlerTimer, task: Task) -> bool:
-    """Whether a timer is a task's own, or an ancestor's that is older or is waiting for it."""
-    if timer.task is task or timer.task not in (line := list(lineage(task))):
-        return timer.task is task
-    child = line[line.index(timer.task) - 1]
+    """Whether a task runs inside the block that a timer limits."""
+    if timer.task is task:
+        return True
+    child = _child_towards(timer.task, task)
+    if child is None:
+        return False
     ticks = TIMERS.get(timer.task)
     if ticks is not None and ticks.get(timer, math.inf) < ORIGINS[child].tick:
         return True
-    # A timer that is newer than the child limits it only if its own task waits for that child.
+    # A timer that is newer than the child limits it only if its own task waits for that child,
+    # as in `asyncio.wait_for(child, 60)`.
     return introspection.is_waiting_for(timer.task, child)
 
 
@@ -243,27 +162,35 @@ def is_working(
     passive: Collection[Task] = (),
     waiting_threads: int = 0,
 ) -> bool:
-    """Whether any of these tasks, or a task that they wait for, needs more than `parked`."""
+    """Whether one of these tasks, or one that they wait for, can go on while durable calls wait.
 
-    def has_timer(task: Task) -> bool:
-        return any(timer.is_live for timer in TIMERS.get(task, ()))
-
+    Args:
+        tasks: Where the search begins.
+        parked: The futures for which those calls wait.
+        passive: Tasks that count as resting, whatever they wait for.
+        waiting_threads: How many calls in an executor are such calls themselves.
+    """
     return introspection.is_working(
         tasks=tasks,
         parked=parked,
         passive=passive,
         family=family_of(tasks),
-        has_timer=has_timer,
+        has_timer=lambda task: any(timer.is_live for timer in TIMERS.get(task, ())),
         waiting_threads=waiting_threads,
     )
 
 
 def activity(task: Task) -> object:
-    """Return a value that stays equal while no task of this task's handler runs or can run."""
-    # An unobserved loop counts no steps, so any ready callback may be the handler's.
-    if not is_observed(loop := task.get_loop()):
+    """Return a value that stays equal while no task of this task's handler runs or can run.
+
+    The caller compares the values of two iterations of the loop. A new `object()` equals no other
+    value, so it stands for "active".
+    """
+    loop = task.get_loop()
+    if not is_observed(loop):  # it counts no steps, so any ready callback may be the handler's
         return object() if introspection.has_ready_callbacks(loop) else None
     root = root_of(task)
     family = FAMILIES.get(root)
-    # A new `object()` equals nothing, so a root that can run always counts as active.
-    return family and family.steps, root.done() or introspection.awaited_by(root) or object()
+    steps = family.steps if family else None
+    # The root's own steps are not counted, but it awaits another future after each.
+    return steps, root.done() or introspection.awaited_by(root) or object()

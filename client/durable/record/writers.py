@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from timeball._system.clocks import monotonic_lag_s
 from timeball.client.api.proxy import Handover, ProxyTarget, Request
-from timeball.client.durable.observed.branches import WRITING
+from timeball.client.durable.observed.timers import WRITING
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import ExecutionContext

@@ -2,41 +2,29 @@
 
 import asyncio
 import threading
-from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from collections.abc import Iterable
 
 from timeball.client.durable.base.interface import Scope
 from timeball.client.durable.observed import branches, introspection
-from timeball.client.durable.observed.branches import HandlerTimer, Task
-from timeball.client.durable.observed.threads import Blocked, Threads
+from timeball.client.durable.observed.branches import Task
+from timeball.client.durable.observed.threads import Blocked
+from timeball.client.durable.observed.timers import HandlerTimer
+from timeball.client.durable.replay.open_calls import OpenCalls, Parked
 from timeball.client.durable.replay.scopes import Scopes, passive_around
 from timeball.client.handlers.exits import is_observed
 
 
-class Parked(NamedTuple):
-    """An async call that waits. If it `is_held`, it waits for the replay, not for the cluster."""
-
-    names: Sequence[str]
-    task: Task
-    scope: Scope | None
-    thread: threading.Thread
-    is_held: bool = False
-
-
 class BranchActivity:
-    """A read-only view of one lease's waiting calls, which `Waits` keeps up to date."""
+    """A read-only view of one lease's open calls, with the tasks and threads around them."""
 
-    def __init__(
-        self, parked: dict[asyncio.Future[None], Parked], threads: Threads, scopes: Scopes
-    ) -> None:
-        self._parked = parked
-        self._threads = threads
+    def __init__(self, calls: OpenCalls, scopes: Scopes) -> None:
+        self._calls = calls
+        self._parked = calls.parked
+        self._threads = calls.threads
         self._scopes = scopes
 
-    def is_working(
-        self, loop: asyncio.AbstractEventLoop, roots: set[Task], callers: set[Task]
-    ) -> bool:
-        """Whether any branch can make progress. `callers` have made durable calls."""
+    def is_working(self, loop: asyncio.AbstractEventLoop, roots: set[Task]) -> bool:
+        """Whether any branch can make progress."""
         # A parked call may have been woken although its task has not run yet.
         if any(future.done() for future in self._parked):
             return True
@@ -50,15 +38,15 @@ class BranchActivity:
         family = branches.family_of(roots)
         passive, nested = self._scopes.divide(family, self._waiting_scopes(), in_threads)
         tasks = {each for each in nested if isinstance(each, asyncio.Task)}
-        tasks |= roots | callers | passive
+        tasks |= roots | self._calls.callers | passive
         # The thread of a passive task must not also excuse another task's call in an executor.
         others = sum(self._scopes.branch_of(scope) not in passive for scope in in_threads)
         return branches.is_working(tasks, self._parked, passive, others)
 
-    def is_working_within(self, timer: HandlerTimer, callers: set[Task]) -> bool:
+    def is_working_within(self, timer: HandlerTimer) -> bool:
         """Whether a task in the block of a time limit can make progress."""
         # False lets a replayed time limit expire at once, before the whole run rests.
-        enclosed = {task for task in callers if branches.encloses(timer, task)} | {timer.task}
+        enclosed = {timer.task, *(x for x in self._calls.callers if branches.encloses(timer, x))}
         if not branches.is_working(enclosed, self._parked):
             return False
         # What seems to work may be a passive scope, which only waits for the branches inside it.

@@ -26,7 +26,8 @@ from timeball.client.durable.base.task_tree import TICKS
 from timeball.client.durable.base.variables import CRASH_NOTE
 from timeball.client.durable.errors import CheckpointMismatch
 from timeball.client.durable.observed import branches
-from timeball.client.durable.observed.branches import HandlerTimer, Task
+from timeball.client.durable.observed.branches import Task
+from timeball.client.durable.observed.timers import HandlerTimer
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext

@@ -35,7 +35,8 @@ from timeball.client.definitions.times import Duration
 from timeball.client.durable.base.suspension import Suspended
 from timeball.client.durable.errors import BlockTimeout, CheckpointError
 from timeball.client.durable.observed import branches
-from timeball.client.durable.observed.branches import HandlerTimer, Task, current_branch
+from timeball.client.durable.observed.branches import Task, current_branch
+from timeball.client.durable.observed.timers import HandlerTimer
 from timeball.client.durable.record.calls import DeadlineCall, DurableCall, ReceiveCall
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.names import UsedNames
@@ -301,7 +302,7 @@ class TimeLimit:
         if timer is not None:
             self.has_cut_short = True
             self._cancel_waits(dict(self.waiting))
-            self.owner.waits.record(self.settle(False))
+            self.owner.waits.open_calls.record(self.settle(False))
         raise BlockTimeout(self.name) from error
 
     def _is_unwound_by(self, error: BaseException) -> bool:
@@ -433,7 +434,7 @@ class TimeLimit:
                     "calls of an earlier run, so the task has not seen their outcomes. Unless a "
                     "deploy has removed them, move the work before them into a checkpoint"
                 )
-            self.owner.waits.expire(timer)
+            self.owner.waits.suspender.expire(timer)
             return
         else:
             delay_s = _CHECK_S
@@ -483,7 +484,7 @@ class TimeLimit:
         self._cancelling = task.cancelling()
         task.cancel(f"the time limit {self.name!r} has expired")
         if others := {each: name for each, name in self.waiting.items() if each is not task}:
-            self.owner.waits.record(self._cancel_waits_soon(others))
+            self.owner.waits.open_calls.record(self._cancel_waits_soon(others))
 
     async def until_expired(self) -> NoReturn:
         """Wait for the timer's cancellation, or for the end of a block that leaves the caller."""

@@ -88,7 +88,7 @@ RULES = (
     Mutant(
         "a-coarse-clock-shortens-a-sleep",
         "A sleep in the worker allows for the age of the clock's reading.",
-        "client/durable/replay/waits.py::Waits.stay",
+        "client/durable/replay/waits.py::Waits.sleep_in_worker",
         "called_s + lag_s",
         "called_s",
         ["test_no_wait_ends_early_on_a_coarse_clock"],
@@ -112,7 +112,7 @@ RULES = (
     Mutant(
         "durable-short-sleep-ends-early",
         "A sleep that stays in its worker lasts its whole duration.",
-        "client/durable/replay/waits.py::Waits.stay",
+        "client/durable/replay/waits.py::Waits.sleep_in_worker",
         "> 1e-6",
         "> 5",
         ["test_short_sleeps_end_on_time_without_a_suspension"],

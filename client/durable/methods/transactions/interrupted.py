@@ -16,7 +16,8 @@ from timeball.client.durable.methods.transactions.call import TransactionCall
 from timeball.client.durable.observed.branches import SPREAD_STEPS
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.table import CheckpointTable
-from timeball.client.durable.replay.waits import FULL_QUEUE_MS, Waits
+from timeball.client.durable.replay.suspender import FULL_QUEUE_MS
+from timeball.client.durable.replay.waits import Waits
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.transport.scopes import current_loop
 
@@ -59,7 +60,7 @@ class InterruptedTransactions:
                     await resolving
                 else:
                     # This task may be cancelled again, so the lookup runs in a task of its own.
-                    self._waits.record(resolving)
+                    self._waits.open_calls.record(resolving)
                 await self.until_resolved(blocking)
             raise
         finally:
