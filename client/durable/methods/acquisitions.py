@@ -27,9 +27,8 @@ from timeball.client.durable.base.results import Acquired, SyncAcquired
 from timeball.client.durable.base.variables import COLLECTING, INSIDE
 from timeball.client.durable.record.calls import DurableCall, Fields, Start
 from timeball.client.durable.record.checkpoint_values import warn_if_sensitive
-from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.names import checked_name
-from timeball.client.durable.record.table import CheckpointTable
+from timeball.client.durable.record.run_parts import RunCore, RunPart
 from timeball.client.durable.replay.waits import Waits
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.messages import PER_TENANT, Checkpoint, LimitUse, digest_of
@@ -85,22 +84,14 @@ class AcquireCall(DurableCall):
         return call
 
 
-class Acquisitions:
+class Acquisitions(RunPart):
     """The acquisitions of one call of a handler."""
 
-    def __init__(
-        self,
-        start: Start,
-        context: ExecutionContext,
-        decision: Decision,
-        table: CheckpointTable,
-        waits: Waits,
-    ) -> None:
+    def __init__(self, core: RunCore, start: Start, waits: Waits) -> None:
+        super().__init__(core)
         self._start = start
-        self._context = context
-        self._table = table
-        self._share = partial(_Share, context, decision, table, waits)
-        stored = table.delivered
+        self._share = partial(_Share, core, waits)
+        stored = self._table.delivered
         # A cancellation counts as a step: it shows that the run has gone on after
         # the call before it.
         steps = (x for x in reversed(stored) if not is_internal(x) or x.startswith(CANCELLED))
@@ -204,20 +195,11 @@ class Acquisitions:
         return stored_calls <= len(self._table.delivered_calls)
 
 
-class _Share:
+class _Share(RunPart):
     """What one acquisition has taken, together with its renewal."""
 
-    def __init__(
-        self,
-        context: ExecutionContext,
-        decision: Decision,
-        table: CheckpointTable,
-        waits: Waits,
-        call: AcquireCall,
-    ) -> None:
-        self._context = context
-        self._decision = decision
-        self._table = table
+    def __init__(self, core: RunCore, waits: Waits, call: AcquireCall) -> None:
+        super().__init__(core)
         self._waits = waits
         self._call = call
         self._is_settled = False

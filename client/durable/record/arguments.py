@@ -20,8 +20,7 @@ from timeball.client.durable.base.variables import UNCHECKED_HASH
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.differences import Differences, in_words
 from timeball.client.durable.record.origins import function_of
-from timeball.client.durable.record.table import CheckpointTable
-from timeball.client.handlers.context import ExecutionContext
+from timeball.client.durable.record.run_parts import RunCore, RunPart
 from timeball.client.messages import Checkpoint, digest_of
 from timeball.client.messages.internal_records import EXACT, TRIED
 from timeball.client.values.hashes import Canonical, Hashes, canonical_hashes
@@ -37,17 +36,14 @@ def tried_marker(name: str) -> str:
     return TRIED + digest_of(name)
 
 
-class Arguments:
+class Arguments(RunPart):
     """Compares one call of a handler with the checkpoints that it began with."""
 
-    def __init__(
-        self, context: ExecutionContext, table: CheckpointTable, differences: Differences
-    ) -> None:
-        self._context = context
-        self._table = table
+    def __init__(self, core: RunCore, differences: Differences) -> None:
+        super().__init__(core)
         self._differences = differences
-        self._has_tried = any(name.startswith(TRIED) for name in table.stored)
-        facts = [each.value for name, each in table.stored.items() if name.startswith(EXACT)]
+        self._has_tried = any(name.startswith(TRIED) for name in self._table.stored)
+        facts = [each.value for name, each in self._table.stored.items() if name.startswith(EXACT)]
         self._hashes: dict[str, Any] = {name: fact[name] for fact in facts for name in fact}
         self._unstored: dict[str, Any] = {}
         self._first: dict[str, tuple[int, int]] = {}

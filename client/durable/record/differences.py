@@ -14,9 +14,7 @@ from typing import NoReturn
 from timeball.client.durable.base.variables import SCRIPT_NOTE
 from timeball.client.durable.errors import CheckpointMismatch, digest_of_key
 from timeball.client.durable.record.calls import DurableCall
-from timeball.client.durable.record.decision import Decision
-from timeball.client.durable.record.table import CheckpointTable
-from timeball.client.handlers.context import ExecutionContext
+from timeball.client.durable.record.run_parts import RunCore, RunPart
 from timeball.client.messages import Checkpoint
 from timeball.client.messages.internal_records import ACCEPTED
 
@@ -49,16 +47,12 @@ class Accepted:
         return bool(self._digests) and digest_of_key(key) in self._digests
 
 
-class Differences:
+class Differences(RunPart):
     """The differences of one call of a handler."""
 
-    def __init__(
-        self, context: ExecutionContext, table: CheckpointTable, decision: Decision
-    ) -> None:
-        self.accepted = Accepted(table.delivered)
-        self._context = context
-        self._table = table
-        self._decision = decision
+    def __init__(self, core: RunCore) -> None:
+        super().__init__(core)
+        self.accepted = Accepted(self._table.delivered)
         self._questions: set[Hashable] | None = None
         """All stored questions of agents."""
         self._in_place: set[Hashable] = set()

@@ -2,8 +2,7 @@
 
 from typing import Any
 
-from timeball.client.durable.record.table import CheckpointTable
-from timeball.client.handlers.context import ExecutionContext
+from timeball.client.durable.record.run_parts import RunCore, RunPart
 from timeball.client.messages import digest_of
 from timeball.client.messages.internal_records import SETS
 from timeball.client.values.recorded_sets import OF_ARGUMENTS, Orders, orders_in, with_orders
@@ -14,13 +13,12 @@ _MIN_ITEMS = 300
 """What a fact counts as at least, so that there are at most 500."""
 
 
-class SetOrders:
+class SetOrders(RunPart):
     """The orders of one lease."""
 
-    def __init__(self, context: ExecutionContext, table: CheckpointTable) -> None:
-        self._context = context
-        self._table = table
-        facts = (each.value for name, each in table.stored.items() if name.startswith(SETS))
+    def __init__(self, core: RunCore) -> None:
+        super().__init__(core)
+        facts = (each.value for name, each in self._table.stored.items() if name.startswith(SETS))
         self._items = sum(map(_size, facts))
         self._has_seen_arguments = False
 

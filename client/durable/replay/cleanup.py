@@ -20,10 +20,10 @@ from timeball.client.durable.base.suspension import Suspended
 from timeball.client.durable.observed.branches import Task
 from timeball.client.durable.observed.introspection import is_in_finally
 from timeball.client.durable.record.calls import DeadlineCall, DurableCall, Fields, ValueCall
-from timeball.client.durable.record.table import CheckpointTable
+from timeball.client.durable.record.run_parts import RunCore, RunPart
 from timeball.client.durable.replay.interruptions import is_interrupted
 from timeball.client.durable.replay.sleeps import is_sleep
-from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
+from timeball.client.handlers.context import ExecutionCancelled
 from timeball.client.messages import CLEANUP_CHECKPOINT, Delivery, digest_of
 from timeball.client.messages.internal_records import AGAIN, CUT_SHORT, has_progress, is_internal
 
@@ -46,7 +46,7 @@ def is_empty_cleanup(delivery: Delivery) -> bool:
     return not has_progress(each.name for each in table.checkpoints)
 
 
-class CleanupPoint:
+class CleanupPoint(RunPart):
     """Decides where the replay of a cancelled execution is cancelled, so that it can clean up.
 
     That is the first call that the cancellation has interrupted, or that has not been made before.
@@ -57,25 +57,19 @@ class CleanupPoint:
     clean-up's own.
     """
 
-    def __init__(
-        self,
-        context: ExecutionContext,
-        table: CheckpointTable,
-        clock: Callable[[], float],
-        on_begin: Callable[[], None],
-    ) -> None:
-        self.is_due = context.cleaning_up
+    def __init__(self, core: RunCore, on_begin: Callable[[], None]) -> None:
+        super().__init__(core)
+        self.is_due = self._context.cleaning_up
         self.has_begun = False
         """Whether the cancellation has been raised."""
-        self._context = context
-        self._table = table
         self._allowed: set[str] = set()
-        self._clock = clock
         self._on_begin = on_begin
-        self._called_s = clock()
+        self._called_s = self._clock()
         # Calls after `$cleanup` are those of an earlier try of the clean-up,
         # which come after the cancellation.
-        earlier = takewhile(CLEANUP_CHECKPOINT.__ne__, list(table.stored) if self.is_due else ())
+        earlier = takewhile(
+            CLEANUP_CHECKPOINT.__ne__, list(self._table.stored) if self.is_due else ()
+        )
         self.unmade = {name for name in earlier if not is_internal(name)}
         """The calls from before the cancellation that this run has yet to make."""
 

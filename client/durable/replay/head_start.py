@@ -7,8 +7,7 @@ resumes a little over 50 s before its deadline, and then waits for the rest in i
 import math
 from collections.abc import Iterable
 
-from timeball.client.durable.record.table import CheckpointTable
-from timeball.client.durable.record.writers import RunWriter
+from timeball.client.durable.record.run_parts import RunCore, RunPart
 from timeball.client.messages import digest_of
 from timeball.client.messages.internal_records import DEADLINE_MESSAGE, RESUME
 
@@ -19,19 +18,18 @@ _MAX_S = 300
 _MARGIN_S = 5
 
 
-class HeadStart:
+class HeadStart(RunPart):
     """Measures one lease's time outside calls. `waits` are names of checkpoints, of any kind."""
 
-    def __init__(self, writer: RunWriter, table: CheckpointTable) -> None:
-        self._writer = writer
-        self._table = table
+    def __init__(self, core: RunCore) -> None:
+        super().__init__(core)
         self._outside_s = 0.0
-        self._since_s = table.began_s
+        self._since_s = self._table.began_s
         self._calls = 0
 
     def add_call(self, change: int) -> None:
         """Count a call that begins (1) or ends (-1) work that a replay skips."""
-        now_s = self._writer.clock()
+        now_s = self._clock()
         # A replay skips the time in calls. Calls may overlap, so only the time without any counts.
         if not self._calls:
             self._outside_s += now_s - self._since_s
@@ -61,7 +59,7 @@ class HeadStart:
 
     def _length_s(self) -> int:
         """It is rounded up, so that most runs of an execution share one record."""
-        replay_s = self._outside_s + (0 if self._calls else self._writer.clock() - self._since_s)
+        replay_s = self._outside_s + (0 if self._calls else self._clock() - self._since_s)
         # A run that resumes early waits in its worker, which a test's inline worker cannot do.
         if replay_s < _MIN_S or not self._writer.can_watch:
             return 0
@@ -69,5 +67,5 @@ class HeadStart:
 
     def _first_deadline(self, waits: Iterable[str]) -> tuple[float, str]:
         ends_s = self._table.deadlines_s
-        now_s = self._writer.clock()
+        now_s = self._clock()
         return min(((ends_s[x] - now_s, x) for x in waits if x in ends_s), default=(math.inf, ""))

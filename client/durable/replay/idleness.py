@@ -20,11 +20,9 @@ from contextlib import contextmanager, suppress
 from itertools import islice
 
 from timeball.client.api.durable import HeldWatch, PauseHeedingWatch, StayingWatch
-from timeball.client.durable.record.decision import Decision
-from timeball.client.durable.record.table import CheckpointTable
-from timeball.client.durable.record.writers import RunWriter
+from timeball.client.durable.record.run_parts import RunCore, RunPart
 from timeball.client.errors import TimeballError
-from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, post
+from timeball.client.handlers.context import ExecutionCancelled, post
 from timeball.client.handlers.outcomes import is_last_attempt
 from timeball.client.handlers.soft_timeout.delivery import IDLE_UNTIL_NOTE
 from timeball.client.messages import (
@@ -52,21 +50,16 @@ _MAX_STAYING_WAITS = 8
 """The waits of a wide fan-out share their replays, and would each be polled in the worker."""
 
 
-class Idleness:
+class Idleness(RunPart):
     """The waits of one lease that have not led to a suspension. Any thread may use it.
 
     `is_busy` says whether a durable call is working. `on_ended` is called when `ended` has grown.
     """
 
     def __init__(
-        self,
-        writer: RunWriter,
-        context: ExecutionContext,
-        decision: Decision,
-        table: CheckpointTable,
-        is_busy: Callable[[], bool],
-        on_ended: Callable[[], None],
+        self, core: RunCore, is_busy: Callable[[], bool], on_ended: Callable[[], None]
     ) -> None:
+        super().__init__(core)
         self.is_idle = False
         self.is_evicted = False
         """Whether its worker has too many idle runs, so that it must suspend."""
@@ -76,10 +69,6 @@ class Idleness:
         """The watched waits that the cluster has reported as ended."""
         self._stay_until_s: float | None = None
         """From the start of a stay until the run has returned, when it must suspend."""
-        self._table = table
-        self._writer = writer
-        self._context = context
-        self._decision = decision
         self._is_busy = is_busy
         self._on_ended = on_ended
         self._names: dict[str, None] = {}
@@ -142,7 +131,7 @@ class Idleness:
         stored = self._table.stored
         if not self._writer.can_hold or len(stored) < MIN_CHECKPOINTS or self.is_evicted:
             return False
-        if self._stay_until_s is not None and self._writer.clock() >= self._stay_until_s:
+        if self._stay_until_s is not None and self._clock() >= self._stay_until_s:
             return False
         # A crash during a stay uses an attempt, which one during a suspension does not.
         if is_last_attempt(self._context):
@@ -162,7 +151,7 @@ class Idleness:
         if not self._names or self._is_busy():  # a branch has gone on meanwhile
             return
         if self._stay_until_s is None:
-            self._stay_until_s = self._writer.clock() + self._stay_s()
+            self._stay_until_s = self._clock() + self._stay_s()
         with suppress(TimeballError, ExecutionCancelled):  # the handler is interrupted
             if not self.is_idle and self._asking.acquire(blocking=False):
                 try:
@@ -195,21 +184,21 @@ class Idleness:
         a message is not lost to a time limit, but its next call waits here until the pause ends.
         """
         # The run stops waiting a little early, to leave time for the request and the outcome.
-        by_s = self._writer.clock() + within_s - 2 * _MAX_S
+        by_s = self._clock() + within_s - 2 * _MAX_S
         leave_s = math.inf
         if for_outcome and self._stay_until_s is not None:
-            leave_s = self._writer.clock() + self._stay_s()
+            leave_s = self._clock() + self._stay_s()
         self._returning.append(None)
         try:
             while self.is_idle:
                 self._decision.raise_if_stopped(blocking)
-                if self._writer.clock() > leave_s:
+                if self._clock() > leave_s:
                     return False
                 pause_s = _FIRST_S / 2
                 if self._asking.acquire(blocking=False):
                     try:
                         pause_s = _RETURN_S
-                        is_late = self._writer.clock() >= by_s
+                        is_late = self._clock() >= by_s
                         # "returning" waits for the concurrency limits. "active" exceeds them, so
                         # that the wait for a slot does not make a time limit expire.
                         await self._ask("active" if is_late else "returning", blocking)

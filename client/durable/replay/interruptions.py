@@ -29,8 +29,7 @@ from timeball.client.durable.observed import branches
 from timeball.client.durable.observed.branches import Task
 from timeball.client.durable.observed.timers import HandlerTimer
 from timeball.client.durable.record.calls import DurableCall
-from timeball.client.durable.record.table import CheckpointTable
-from timeball.client.handlers.context import ExecutionContext
+from timeball.client.durable.record.run_parts import RunCore, RunPart
 from timeball.client.messages import ENDED_PREFIX, INTERRUPTED, MAX_DELAY_MS, Checkpoint, digest_of
 from timeball.client.messages.internal_records import (
     CANCELLED,
@@ -54,7 +53,7 @@ class _Cancellation(NamedTuple):
     tick: int
 
 
-class Interruptions:
+class Interruptions(RunPart):
     """The cancellations and timers of one lease. Only async calls have any.
 
     What earlier runs have stored is kept apart from what this run adds. These always hold:
@@ -78,12 +77,8 @@ class Interruptions:
                 again and enters `_to_fire`. Firing it removes T from both, and stores nothing.
     """
 
-    def __init__(
-        self, context: ExecutionContext, table: CheckpointTable, clock: Callable[[], float]
-    ) -> None:
-        self._context = context
-        self._table = table
-        self._clock = clock
+    def __init__(self, core: RunCore) -> None:
+        super().__init__(core)
         self.unfinished: dict[str, Task] = {}
         """The async calls that have no outcome yet, by name."""
         self.on_expiry: Callable[[str, bool], None] = lambda *_: None

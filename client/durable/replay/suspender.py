@@ -35,9 +35,7 @@ from timeball.client.durable.base.suspension import Suspended
 from timeball.client.durable.observed import branches
 from timeball.client.durable.observed.branches import Task
 from timeball.client.durable.observed.timers import HandlerTimer
-from timeball.client.durable.record.decision import Decision
-from timeball.client.durable.record.table import CheckpointTable
-from timeball.client.durable.record.writers import RunWriter
+from timeball.client.durable.record.run_parts import RunCore, RunPart
 from timeball.client.durable.replay.activity import BranchActivity
 from timeball.client.durable.replay.catch_up import CatchUp
 from timeball.client.durable.replay.cleanup import WHY
@@ -47,7 +45,7 @@ from timeball.client.durable.replay.interruptions import Interruptions, expiry_o
 from timeball.client.durable.replay.open_calls import OpenCalls
 from timeball.client.durable.replay.scopes import Scopes
 from timeball.client.durable.replay.sequencer import Sequencer
-from timeball.client.handlers.context import ExecutionContext, post
+from timeball.client.handlers.context import post
 from timeball.client.handlers.threads import HANDLER_THREADS
 from timeball.client.messages import Suspension
 from timeball.client.messages.internal_records import DEADLINE
@@ -71,50 +69,27 @@ _THREAD_CHECK_S = 0.02
 _WARN_S = 60.0
 
 
-class Suspender:
+class Suspender(RunPart):
     """Watches the branches of one lease, with the parts that it consults."""
 
     catch_up: CatchUp
     """That of the current call of the handler, which `CallRunner` sets."""
 
-    def __init__(
-        self,
-        writer: RunWriter,
-        context: ExecutionContext,
-        decision: Decision,
-        table: CheckpointTable,
-        interruptions: Interruptions,
-    ) -> None:
+    def __init__(self, core: RunCore, interruptions: Interruptions) -> None:
+        super().__init__(core)
         self.before_suspending: Action = lambda: None
         """Called when the branches are at rest, to queue facts."""
         self.on_suspending: Action = lambda: None
         """Called when the run suspends for its waits, so it has replayed all that it can."""
         self.stuck_tasks: list[Task] = []
         """The tasks that were parked when rule 4 last applied."""
-        self._head_start = HeadStart(writer, table)
-        self.open_calls = OpenCalls(context, self._head_start)
+        self._head_start = HeadStart(core)
+        self.open_calls = OpenCalls(self._context, self._head_start)
         self.open_calls.on_rest = self.check_soon
         self.scopes = Scopes()
         self.activity = BranchActivity(self.open_calls, self.scopes)
-        self.sequencer = Sequencer(
-            context=context,
-            table=table,
-            interruptions=interruptions,
-            is_timer_due=self._is_timer_due,
-            on_stop=self.check_soon,
-        )
-        self.idleness = Idleness(
-            writer=writer,
-            context=context,
-            decision=decision,
-            table=table,
-            is_busy=self.open_calls.is_busy,
-            on_ended=self._wake_ended,
-        )
-        self._writer = writer
-        self._context = context
-        self._decision = decision
-        self._table = table
+        self.sequencer = Sequencer(core, interruptions, self._is_timer_due, on_stop=self.check_soon)
+        self.idleness = Idleness(core, is_busy=self.open_calls.is_busy, on_ended=self._wake_ended)
         self._interruptions = interruptions
         self._next_check: asyncio.Handle | None = None
         self._quiet_checks = 0
@@ -272,7 +247,7 @@ class Suspender:
         """Block this thread, and apply rules 4, 6 and 7. Return when its call should poll again."""
         decision = self._decision
         calls = self.open_calls
-        poll_at_s = self._writer.clock() + wait_ms / 1_000
+        poll_at_s = self._clock() + wait_ms / 1_000
         with calls.threads.blocking(names, self.scopes.current):
             if not await self._block_until_rest(names, wait_ms):
                 return
@@ -283,7 +258,7 @@ class Suspender:
             while is_alone and not decision.is_made and self.idleness.may_stay(names):
                 decision.raise_if_stopped(blocking=True)
                 await self.idleness.stay(blocking=True)
-                if self._writer.clock() >= poll_at_s or self._has_ended(names):
+                if self._clock() >= poll_at_s or self._has_ended(names):
                     return
             if not decision.is_made:
                 resumption = self._head_start.queue_resumption(names)

@@ -38,10 +38,8 @@ from timeball.client.durable.observed import branches
 from timeball.client.durable.observed.branches import Task, current_branch
 from timeball.client.durable.observed.timers import HandlerTimer
 from timeball.client.durable.record.calls import DeadlineCall, DurableCall, ReceiveCall
-from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.names import UsedNames
-from timeball.client.durable.record.table import CheckpointTable
-from timeball.client.durable.record.writers import RunWriter
+from timeball.client.durable.record.run_parts import RunCore
 from timeball.client.durable.replay.interruptions import (
     Interruptions,
     calls_behind,
@@ -51,7 +49,6 @@ from timeball.client.durable.replay.interruptions import (
 from timeball.client.durable.replay.sequencer import MAX_REPLAY_WAIT_S
 from timeball.client.durable.replay.sleeps import is_sleep
 from timeball.client.durable.replay.waits import Waits
-from timeball.client.handlers.context import ExecutionContext
 from timeball.client.messages import ENDED_PREFIX, time_limit_key
 from timeball.client.messages.internal_records import DEADLINE, EXPIRED, FIRST, SURPLUS
 from timeball.client.transport.scopes import current_loop
@@ -79,25 +76,22 @@ class TimeLimits:
 
     def __init__(
         self,
-        writer: RunWriter,
-        context: ExecutionContext,
-        table: CheckpointTable,
-        decision: Decision,
+        core: RunCore,
         interruptions: Interruptions,
         waits: Waits,
         create: Callable[[Sequence[DurableCall], bool], Awaitable[None]],
     ) -> None:
-        self.table = table
-        self.decision = decision
-        self.clock = writer.clock
-        self.context = context
+        self.table = core.table
+        self.decision = core.decision
+        self.clock = core.writer.clock
+        self.context = core.context
         self.interruptions = interruptions
         self.waits = waits
-        self.clock_lag_s = writer.clock_lag_s
-        self.made = table.made
+        self.clock_lag_s = core.writer.clock_lag_s
+        self.made = core.table.made
         self.on_entry: Callable[[DurableCall, bool], None] = lambda *_: None
         """Gets each deadline before it is written, and whether its block has finished before."""
-        self._may_block_loop = writer.may_block_loop
+        self._may_block_loop = core.writer.may_block_loop
         self._create = create
         self._names = UsedNames()
         """A limit may share its name with a call."""

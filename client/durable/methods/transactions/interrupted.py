@@ -14,23 +14,17 @@ from contextlib import suppress
 from timeball.client.durable.base.suspension import Suspended
 from timeball.client.durable.methods.transactions.call import TransactionCall
 from timeball.client.durable.observed.branches import SPREAD_STEPS
-from timeball.client.durable.record.decision import Decision
-from timeball.client.durable.record.table import CheckpointTable
+from timeball.client.durable.record.run_parts import RunCore, RunPart
 from timeball.client.durable.replay.suspender import FULL_QUEUE_MS
 from timeball.client.durable.replay.waits import Waits
-from timeball.client.handlers.context import ExecutionContext
 from timeball.client.transport.scopes import current_loop
 
 
-class InterruptedTransactions:
+class InterruptedTransactions(RunPart):
     """The interrupted transactions of one lease. Any thread may have one."""
 
-    def __init__(
-        self, context: ExecutionContext, decision: Decision, table: CheckpointTable, waits: Waits
-    ) -> None:
-        self._context = context
-        self._decision = decision
-        self._table = table
+    def __init__(self, core: RunCore, waits: Waits) -> None:
+        super().__init__(core)
         self._waits = waits
         self._guarded: set[TransactionCall] = set()
         self._in_doubt: set[Future[None]] = set()
