@@ -1,28 +1,23 @@
-"""`Client`, the asynchronous client. It creates jobs, and inherits the methods of each resource.
+"""`Client`, the asynchronous client. It sends new jobs, and inherits the methods of each resource.
 
-`SyncClient` runs these same coroutines over a blocking transport. A plain `create` passes the
-middleware, is encoded in `_create_one`, and is sent alone by `BaseClient._create`. Creates that
-overlap in time, or all with `gather_creates_ms`, go to a *batcher*, which lets them share requests.
-
-`@facts.changes` marks a write, so that a durable task's replay gets its stored result instead of
-making it again. The creates opt out of one deadline for the whole method (`one_deadline`), because
-middleware and any number of batches take their own time.
+`SyncClient` runs these same coroutines over a blocking transport. A job from `Creates.create` is
+sent alone by `BaseClient._create`. Creates that overlap in time, or all with `gather_creates_ms`,
+go to a *batcher*, which lets them share requests.
 """
 
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from functools import partial
-from itertools import count, repeat
+from itertools import repeat
 from random import Random, SystemRandom
-from typing import Any, Unpack
+from typing import Any
 
 import msgspec
 
 from timeball.client import messages
-from timeball.client.api import facts
 from timeball.client.api.api_keys import ApiKeyCalls
 from timeball.client.api.audit import AuditCalls
 from timeball.client.api.backup import BackupCalls
-from timeball.client.api.base import Environment, Transport, loop_ms
+from timeball.client.api.base import Environment, Transport, log_warnings, loop_ms
 from timeball.client.api.batching import LoopBatcher, ThreadBatcher, send_batch
 from timeball.client.api.cluster import ClusterCalls
 from timeball.client.api.connection import (
@@ -32,21 +27,14 @@ from timeball.client.api.connection import (
     resolve,
     resolve_failover_wait,
 )
-from timeball.client.api.create_middleware import CreateMiddleware, chain, create_through
+from timeball.client.api.create_middleware import CreateMiddleware
+from timeball.client.api.creates import Creates
 from timeball.client.api.dead_letters import DeadLetterCalls
 from timeball.client.api.durable import DurableCalls
 from timeball.client.api.erasures import ErasureCalls
-from timeball.client.api.inheritance import inheriting, with_inherited
-from timeball.client.api.job_keywords import (
-    CREATE_FIELDS,
-    CreateKeywords,
-    job_fields,
-    shows_keywords,
-)
 from timeball.client.api.named_limits import LimitCalls
 from timeball.client.api.notifications import NotificationCalls
 from timeball.client.api.queues import QueueCalls
-from timeball.client.api.refused_jobs import raise_if_refused
 from timeball.client.api.rescheduling import RescheduleCalls
 from timeball.client.api.room_waits import can_wait, lacks_room, send_for_job
 from timeball.client.api.task_waits import requesting_job
@@ -55,12 +43,11 @@ from timeball.client.api.tenants import TenantCalls
 from timeball.client.api.versions import VersionCalls
 from timeball.client.api.workers import WorkerCalls
 from timeball.client.api.workflows import WorkflowCalls
-from timeball.client.definitions.headers import TaskCall, ignoring_headers
+from timeball.client.definitions.headers import ignoring_headers
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import Overloaded, TimeballError
 from timeball.client.messages import After, At, NewJob
-from timeball.client.messages.base import DERIVED_ID_SUFFIX
-from timeball.client.runtime.running import WATCH, calling_execution
+from timeball.client.runtime.running import WATCH
 from timeball.client.transport.breaker import Breaker
 from timeball.client.transport.call_state import SeenIndex
 from timeball.client.transport.encoding import encode_batches, encode_request
@@ -94,6 +81,7 @@ class Client(
     VersionCalls,
     WorkerCalls,
     WorkflowCalls,
+    Creates,
 ):
     """An asyncio client for one cluster. It retries requests and fails over between nodes.
 
@@ -227,60 +215,6 @@ class Client(
             await self._batchers.get().flush()
         await super().close()
 
-    @shows_keywords(CreateKeywords)
-    @facts.changes(shown_as="enqueue", one_deadline=False)
-    async def create(
-        self,
-        *,
-        payload: Any = None,
-        request_id: str | None = None,
-        **options: Unpack[CreateKeywords],
-    ) -> messages.JobCreated:
-        """Create one job. Concurrent calls for one-time jobs may share a request.
-
-        Args:
-            payload: JSON-compatible data for the handler: at most 1 MiB without an object store.
-            queue: The queue that workers claim it from.
-            schedule: `At`, `After`, `Every`, `Cron` or `Union`. Default: run now.
-            priority: 0 to 9; higher runs first.
-            tenant: The customer for whom it works. In a task, that of the running job; "" for none.
-            partition_key: Jobs with different keys take turns. Default: their tenants do.
-            retry: The retry policy. Default: `Retry()`.
-            timeout_ms: Time limit of each attempt. Default: none.
-            idempotency_key: Creates with the same key make only one job.
-            idempotency: The scope and lifetime of that key, and how a duplicate is treated.
-            debounce: Merges creates with one key into a job that runs after the last of them.
-            concurrency_key: Jobs with the same key run one at a time, or as the queue states.
-            requires: Tags that a worker must have to receive the job.
-            tags: Labels for finding the job with `jobs`.
-            expires_at: For a one-time job: no attempt starts at or after this timestamp.
-            expires_after_ms: No attempt starts this long after the nominal time, or later.
-            deadline_ms: Cancel a run that has not ended this long after it could first start.
-            task: The name of what the job runs. `@task` jobs have it without this argument.
-            cleanup_timeout_ms: A cancelled durable task resumes for this long at most, to clean up.
-            pin: The name of an app, to keep each execution on the version of it that began it.
-            batch: Has the job delivered together with others; `App.batch` sets it.
-            on_end: A task that takes an `Ending`. It gets a job when this one ends, in any way.
-            hold_key: Whether it keeps its `concurrency_key` from its first start until it ends, and
-                as a dead letter. With "until_dead", the key's other jobs go on after its death.
-            limits: Named limits that must all allow an attempt, such as `[tenant.key("acme")]`.
-            request_id: Lets the cluster recognise a repeat of this call. Default: random.
-
-        Raises:
-            InvalidRequest: A value is invalid; `errors` names the fields.
-            KeyReused: The idempotency key was used for a different request.
-            DuplicateJob: The key has a job, and `idempotency` rejects duplicates.
-            Overloaded: The cluster or the queue is at a limit.
-        """
-        fields = job_fields(options, CREATE_FIELDS, "create()")
-        job = NewJob(payload=payload, **with_inherited(fields))
-        if not self._middleware:
-            return await self._create_one(request_id, job)
-        # The cluster takes any job with a derived id for a repeat, and middleware may send several.
-        is_derived = request_id is not None and request_id.endswith(DERIVED_ID_SUFFIX)
-        ids = _ids_from(request_id) if is_derived else repeat(request_id)
-        return await chain(self._middleware, lambda job: self._create_one(next(ids), job))(job)
-
     def _call[T](
         self, call: HttpCall[T], timeout_ms: Duration | None = None
     ) -> Coroutine[Any, Any, T]:
@@ -294,11 +228,9 @@ class Client(
 
     async def _create_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:
         """Send one job, alone or in a request that it shares with concurrent calls."""
-        if request_id is not None and self.drops_request_ids and job.idempotency_key is None:
-            job = msgspec.structs.replace(job, idempotency_key=f"request:{request_id}")
-        if job.idempotency_key is not None:
-            job = ignoring_headers(job)  # a repeat has another trace, and is still a duplicate
-        body = encode_request(job)  # first, so that a bad value fails only its own call
+        body = self._encoded_job(
+            request_id, job
+        )  # first, so that a bad value fails only its own call
         if self._batchers is None or request_id is not None:  # a shared request has its own id
             created = await self._create("/v1/jobs", messages.JobCreated, body, request_id)
         else:
@@ -323,32 +255,11 @@ class Client(
             self._warn_of(job.queue, created.queue_lacks)
         return created
 
-    @facts.changes(shown_as="enqueue", one_deadline=False)
-    async def create_many(
-        self, jobs: Sequence[NewJob], *, request_id: str | None = None
-    ) -> list[messages.JobCreated]:
-        """Create any number of jobs, and return one result per job, in order.
-
-        Jobs that do not fit into one request are sent in consecutive requests. If a later request
-        fails, the jobs of the earlier ones exist, and a note on the exception says how many.
-        `request_id` lets the cluster recognise a repeat of this call, and is random by default.
-
-        Raises:
-            TimeballError: The cluster has refused a job, and `create` would raise this error for
-                it. The error's `jobs` are the results, whose `status` says which jobs exist.
-        """
-        if calling_execution() is not None:  # a task has done this for its own jobs
-            jobs = [job if isinstance(job.payload, TaskCall) else inheriting(job) for job in jobs]
-        send = partial(self._create_many, ids=_ids_from(request_id))
-        results = await create_through(self._middleware, send, jobs)
-        raise_if_refused(results)
-        return results
-
     async def _create_many(
         self, jobs: Sequence[NewJob], ids: Iterator[str | None] = _RANDOM_IDS
     ) -> list[messages.JobCreated]:
         results: list[messages.JobCreated] = []
-        # `ignoring_headers` changes only jobs with an idempotency key, as in `_create_one`.
+        # `ignoring_headers` changes only jobs with an idempotency key, as in `_encoded_job`.
         jobs = list(map(ignoring_headers, jobs))
         waits = requesting_job() is not None
         for batch, size in encode_batches(jobs):
@@ -408,9 +319,17 @@ class Client(
         # such a refusal from being final while a lost attempt may still create them.
         return await send_batch(self, call, self.timeout_ms)
 
+    async def _create_workflow(
+        self, body: bytes, request_id: str | None
+    ) -> messages.WorkflowCreated:
+        created = await self._create("/v1/workflows", messages.WorkflowCreated, body, request_id)
+        self._warn_of_unserved(created.unserved)
+        return created
 
-def _ids_from(request_id: str | None) -> Iterator[str | None]:
-    """Yield an id for each request of one call, which its size or middleware may make several."""
-    yield request_id
-    for number in count(1):
-        yield request_id and f"{number}.{request_id}"
+    async def _create_or_send(self, body: bytes, queue: str) -> messages.JobCreated:
+        created = (await self._create("/v1/messages", messages.MessageSent, body, None)).job
+        assert created is not None
+        log_warnings(created.warnings)
+        if created.queue_lacks:
+            self._warn_of(queue, created.queue_lacks)
+        return created

@@ -66,8 +66,6 @@ class Facts:
     """Whether it can wait for more than a response, unless `wait_ms` is 0 or `follow` is False."""
     for_workers: bool = False
     """Whether its wait is a worker's poll, and not a wait for what a job does."""
-    of_handle: bool = False
-    """Whether a handle calls it with its id first, which may still name a row in an outbox."""
     takes: Literal["", "message", "limit"] = ""
     """Whether its third argument is the value of a message, or its first is a named limit."""
     shown_as: str = ""
@@ -91,7 +89,7 @@ class Facts:
             _READS_BY_ID.add(method.__name__)
             if inspect.isasyncgenfunction(method):
                 return _logged_iterator(method)
-        return _logged(method) if self.logged or takes_id else method
+        return logged(method) if self.logged or takes_id else method
 
 
 reads = functools.partial(Facts, changes=False)
@@ -119,19 +117,20 @@ def wait_limit(method: str, kwargs: Mapping[str, Any]) -> Duration | None:
     return keywords.get("wait_ms") if keywords.get("follow", True) else 0
 
 
-def _logged[Method: Callable[..., Any]](method: Method) -> Method:
+def logged[Method: Callable[..., Any]](method: Method) -> Method:
     """Pass a method through the run's logs. Its return annotation decodes the stored result."""
 
     @functools.wraps(method)
-    async def call(client: Any, /, *args: Any, **kwargs: Any) -> Any:
+    async def call(owner: object, /, *args: Any, **kwargs: Any) -> Any:
         if calling_execution() is None and not STARTERS:
-            return await method(client, *args, **kwargs)
+            return await method(owner, *args, **kwargs)
 
         def send(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-            return method(client, *args, **kwargs)
+            return method(owner, *args, **kwargs)
 
-        is_transactional = getattr(client, "is_transactional", False)  # a handle has none
-        blocking = getattr(client, "_is_blocking", True)
+        # The owner is a client, another destination of jobs, or a handle, which has neither.
+        is_transactional = getattr(owner, "is_transactional", False)
+        blocking = getattr(owner, "_is_blocking", True)
         return await through_log(method.__name__, args, kwargs, send, is_transactional, blocking)
 
     return cast("Method", call)
@@ -139,9 +138,9 @@ def _logged[Method: Callable[..., Any]](method: Method) -> Method:
 
 def _logged_iterator[Method: Callable[..., Any]](method: Method) -> Method:
     @functools.wraps(method)
-    async def iterate(client: Any, /, *args: Any, **kwargs: Any) -> AsyncGenerator[Any]:
+    async def iterate(owner: object, /, *args: Any, **kwargs: Any) -> AsyncGenerator[Any]:
         async with (
-            aclosing(method(client, *args, **kwargs)) as live,
+            aclosing(method(owner, *args, **kwargs)) as live,
             aclosing(items_through_log(method.__name__, args, kwargs, live)) as items,
         ):
             async for item in items:

@@ -14,9 +14,9 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from concurrent.futures import Future
 from contextlib import aclosing
 from functools import partial
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, cast
 
-from timeball.client.api.base import Forwarder
+from timeball.client.api.base import Forwarder, Origin
 from timeball.client.api.blocking_waits import HOLDS_WORKER_LOOP, is_in_worker_loop
 from timeball.client.api.client import Client
 from timeball.client.api.facts import LOGGED, items_through_log, through_log
@@ -137,7 +137,7 @@ class _Proxy(Forwarder):
 
     def __init__(self, perform: Callable[[Request], Any]) -> None:
         self._perform = perform
-        self.origin = _Attributes(perform)
+        self.origin = cast(Origin, _Attributes(perform))
         self.methods = forwarded_methods(self._call, self._iterate)
         self.methods["new_request_id"] = partial(perform, Request("call", "new_request_id"))
 

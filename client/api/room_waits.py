@@ -10,7 +10,9 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from timeball.client.api import call_deadline
+from timeball.client.api.base import BaseClient
 from timeball.client.api.blocking_waits import HOLDS_WORKER_LOOP, is_in_worker_loop
+from timeball.client.api.stored_values import StoreCalls
 from timeball.client.api.task_waits import as_wait_of_task
 from timeball.client.errors import QUEUE_FULL, QUEUE_LEFTOVERS, Conflict, Overloaded
 from timeball.client.messages import Problem, WaitTarget
@@ -27,7 +29,7 @@ def lacks_room(refusal: Overloaded | Problem | None) -> bool:
     return refusal is not None and refusal.reason in (QUEUE_FULL, QUEUE_LEFTOVERS)
 
 
-def can_wait(client: Any, job: Any) -> bool:
+def can_wait(client: BaseClient, job: Any) -> bool:
     """Whether a call of this client may wait for room without a limit."""
     if HOLDS_WORKER_LOOP.get() or (client._is_blocking and is_in_worker_loop()):
         return False  # it would stop all jobs of the worker
@@ -36,7 +38,7 @@ def can_wait(client: Any, job: Any) -> bool:
 
 
 async def send_for_job[T](
-    client: Any, job: Any, call: HttpCall[T], send: Callable[[HttpCall[T]], Awaitable[T]]
+    client: StoreCalls, job: Any, call: HttpCall[T], send: Callable[[HttpCall[T]], Awaitable[T]]
 ) -> T:
     """Send a write of a running job. `call` must be safe to repeat."""
     # A full archive does not refuse the jobs that accepted work starts.
@@ -62,7 +64,7 @@ async def send_for_job[T](
 
 
 async def _wait_for_room[T](
-    client: Any, job: Any, first: Overloaded, send: Callable[[], Awaitable[T]]
+    client: StoreCalls, job: Any, first: Overloaded, send: Callable[[], Awaitable[T]]
 ) -> T:
     # If the whole cluster is full, the jobs that this one can make way for are those of its queue.
     queue = first.queue or job.queue

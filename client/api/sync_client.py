@@ -26,7 +26,7 @@ from collections.abc import (
 from functools import cache, partial
 from random import Random
 from types import MethodType, TracebackType
-from typing import Any, Concatenate, NoReturn, Self
+from typing import Any, Concatenate, NoReturn, Self, cast
 
 from timeball.client.api import facts
 from timeball.client.api.base import Transport
@@ -184,7 +184,7 @@ class SyncClient:
     ) -> Any:
         """Run a coroutine method of `Client` to its end."""
         name = method.__name__
-        # A proxy, or the client of an outbox, has replaced some methods by those of another client.
+        # A proxy has replaced the methods by those of another client.
         bound = self.stepped._forwarded.get(name) or MethodType(method, self.stepped)
         is_wait = facts.of(name).waits
         if is_wait:
@@ -213,7 +213,9 @@ class SyncClient:
         ids = [*args, *(kwargs[name] for name in _ID_ARGUMENTS if name in kwargs)]
         # This costs a request. So it is made only in an event loop, and once for a whole stream.
         has_ended = cache(lambda: self._has_ended(method, ids))
-        return partial(self._check_wait, method, kwargs, has_ended)
+        # A worker's own poll, such as a claim, waits for no job that its event loop must run.
+        refused_in = None if facts.of(method).for_workers else self._worker_loop
+        return partial(check_wait, facts.wait_limit(method, kwargs), refused_in, has_ended)
 
     def _has_ended(self, method: str, ids: Sequence[Any]) -> bool:
         """Whether what a method waits for is known to have happened. Such a call blocks nothing."""
@@ -229,16 +231,9 @@ class SyncClient:
                     return self.wait_for_workflow(workflow_id, wait_ms=0).state != "running"
                 case "wait_for_bulk", [bulk_id]:
                     return self.bulk_action(bulk_id).state != "running"
-        except (TimeballError, TimeoutError) as error:  # the latter: a row is still in its outbox
+        except TimeballError as error:
             raise_if_injected(error)  # a signal handler's error is not the response to this read
         return False
-
-    def _check_wait(
-        self, method: str, kwargs: Mapping[str, Any], has_ended: Callable[[], bool] = lambda: False
-    ) -> None:
-        # A worker's own poll, such as a claim, waits for no job that its event loop must run.
-        refused_in = None if facts.of(method).for_workers else self._worker_loop
-        check_wait(facts.wait_limit(method, kwargs), refused_in, has_ended)
 
     close = blocking(Client.close)
 
@@ -456,19 +451,27 @@ def run_sync[T](coroutine: Coroutine[Any, Any, T]) -> T:
     raise RuntimeError("middleware of a SyncClient may await nothing but call_next; use Client")
 
 
-def then(client: Client | SyncClient, call: Callable[[], Any], finish: Callable[[Any], Any]) -> Any:
-    """Return `finish(call())` for a `SyncClient`, or a coroutine that does that for a `Client`."""
+class _Awaited:
+    """The methods of a `SyncClient` as coroutines that never suspend.
 
-    async def awaited() -> Any:
-        return finish(await call())
+    `stepped` would skip a subclass's overrides, the checks of a wait, and the task's watch.
+    """
 
-    return awaited() if isinstance(client, Client) else finish(call())
+    def __init__(self, client: SyncClient) -> None:
+        self._client = client
+
+    def __getattr__(self, name: str) -> Callable[..., Coroutine[Any, Any, Any]]:
+        method = getattr(self._client, name)
+
+        async def call(*args: Any, **kwargs: Any) -> Any:
+            return method(*args, **kwargs)
+
+        return call
 
 
-async def invoke(client: Client | SyncClient, method: str, /, *args: Any, **kwargs: Any) -> Any:
-    """Await a method of either client. With a `SyncClient` it never suspends."""
-    value = getattr(client, method)(*args, **kwargs)
-    return await value if isinstance(client, Client) else value
+def as_async(client: Client | SyncClient) -> Client:
+    """Let one coroutine serve either client. For a blocking one, run it with `run_sync`."""
+    return client if isinstance(client, Client) else cast(Client, _Awaited(client))
 
 
 def has_store(client: SyncClient) -> bool:

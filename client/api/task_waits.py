@@ -7,7 +7,15 @@ from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Any
 
-from timeball.client.messages import WaitTarget
+from timeball.client.api.base import BaseClient
+from timeball.client.messages import (
+    WATCH_CHECKPOINT,
+    ActivityName,
+    CheckpointWrite,
+    Delivery,
+    WaitTarget,
+    WaitWatch,
+)
 from timeball.client.runtime.running import calling_execution
 
 WAITER: ContextVar[Any] = ContextVar("timeball_waiter", default=None)
@@ -20,7 +28,7 @@ def requesting_job() -> Any:
 
 
 async def as_wait_of_task[T](
-    client: Any, target: WaitTarget, wait_ms: int | None, wait: Callable[[], Awaitable[T]]
+    client: BaseClient, target: WaitTarget, wait_ms: int | None, wait: Callable[[], Awaitable[T]]
 ) -> T:
     """Return what `wait` returns. In a task, raises `Conflict` if that could never happen."""
     context = requesting_job()
@@ -37,3 +45,9 @@ async def as_wait_of_task[T](
     waits = worker.waits[context.queue]
     result: T = await waits.around(context, target, wait_ms, wait, client._is_blocking)
     return result
+
+
+def wait_report(delivery: Delivery, target: WaitTarget, activity: ActivityName) -> CheckpointWrite:
+    """Return the write by which a worker reports what a task waits for, and whether it is idle."""
+    watch = WaitWatch(activity=activity, awaits=target)
+    return CheckpointWrite(delivery.execution_id, delivery.token, WATCH_CHECKPOINT, watch=watch)

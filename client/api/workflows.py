@@ -1,7 +1,7 @@
-"""Client methods that create, read, cancel and retry workflows."""
+"""Client methods that read, cancel and retry workflows."""
 
 import functools
-from collections.abc import AsyncIterator, Awaitable, Mapping
+from collections.abc import AsyncIterator, Awaitable
 from itertools import islice
 
 import msgspec
@@ -11,11 +11,8 @@ from timeball.client.api import facts
 from timeball.client.api.base import log_warnings, paginate, read_call, segment
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.api.queues import QueueWarnings
-from timeball.client.definitions.headers import has_context
 from timeball.client.definitions.times import Duration
-from timeball.client.errors import InvalidRequest, TooLarge
-from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, Consistency, NewStep
-from timeball.client.store.references import movable_bytes
+from timeball.client.messages import MAX_BATCH, Consistency
 from timeball.client.transport.encoding import encode_request
 from timeball.client.transport.flow import HttpCall
 
@@ -23,51 +20,7 @@ from timeball.client.transport.flow import HttpCall
 class WorkflowCalls(ExecutionCalls, QueueWarnings):
     """The workflow methods of `Client`."""
 
-    @facts.changes(shown_as="enqueue")
-    async def create_workflow(
-        self,
-        steps: Mapping[str, NewStep],
-        *,
-        name: str = "",
-        idempotency_key: str | None = None,
-        request_id: str | None = None,
-    ) -> messages.WorkflowCreated:
-        """Create a graph of jobs, all or nothing. For tasks, use `Workflow.submit`.
-
-        Args:
-            steps: The steps by name. Each names its parents in `after`.
-            name: A label for lists; it need not be unique.
-            idempotency_key: Creates with the same key make only one workflow.
-            request_id: Lets the cluster recognise a repeat of this call. Default: random.
-
-        Raises:
-            InvalidRequest: The graph has a cycle, an unknown parent or an invalid step.
-            TooLarge: The graph exceeds a limit.
-            KeyReused: The idempotency key was used for a different request.
-        """
-        fields: dict[str, object] = {
-            "steps": (encoded := encode_steps(steps)),
-            "name": name,
-            "idempotency_key": idempotency_key,
-        }
-        if idempotency_key and any(
-            has_context(getattr(x, "payload", None)) for x in steps.values()
-        ):
-            # A repeat may have other headers, such as another trace, and must still be a duplicate.
-            fields["ignore_headers"] = True
-        body = encode_request(fields)
-        # Large values do not count, because `_call` moves them to the object store.
-        if (size := len(body) - movable_bytes(encoded.values())) > MAX_BODY_BYTES:
-            raise TooLarge.at(
-                "steps",
-                f"{size} bytes, but a request holds at most {MAX_BODY_BYTES}; pass references "
-                "to the data, or add steps at run time",
-            )
-        created = await self._create("/v1/workflows", messages.WorkflowCreated, body, request_id)
-        self._warn_of_unserved(created.unserved)
-        return created
-
-    @facts.reads(of_handle=True, one_deadline=False)
+    @facts.reads(one_deadline=False)
     async def workflow(
         self,
         workflow_id: str,
@@ -150,7 +103,7 @@ class WorkflowCalls(ExecutionCalls, QueueWarnings):
             for workflow in page.workflows:
                 yield workflow
 
-    @facts.reads(waits=True, of_handle=True)
+    @facts.reads(waits=True)
     async def wait_for_workflow(
         self, workflow_id: str, *, wait_ms: Duration = 30_000
     ) -> messages.WorkflowSummary:
@@ -168,7 +121,7 @@ class WorkflowCalls(ExecutionCalls, QueueWarnings):
             wait_ms,
         )
 
-    @facts.changes(of_handle=True)
+    @facts.changes()
     async def cancel_workflow(
         self, workflow_id: str, *, force: bool = False
     ) -> messages.WorkflowChanged:
@@ -180,7 +133,7 @@ class WorkflowCalls(ExecutionCalls, QueueWarnings):
         path = f"{_path(workflow_id)}/cancel"
         return await self._call(HttpCall("POST", path, messages.WorkflowChanged, body))
 
-    @facts.changes(of_handle=True)
+    @facts.changes()
     async def retry_workflow(self, workflow_id: str) -> messages.WorkflowChanged:
         """Run the failed steps of an ended workflow again, and the steps that follow them.
 
@@ -218,26 +171,6 @@ class WorkflowCalls(ExecutionCalls, QueueWarnings):
     async def _all_parent_results(self, execution_id: str) -> list[messages.ParentResult]:
         """A handler in a thread or process gets them in one call, not in one per parent."""
         return [parent async for parent in self.parent_results(execution_id)]
-
-
-def encode_steps(steps: Mapping[str, NewStep]) -> dict[str, msgspec.Raw]:
-    """Encode each step. Raises `InvalidRequest`, naming the step."""
-    if not isinstance(steps, Mapping):
-        raise TypeError(
-            f"steps must map names to NewStep objects, got {type(steps).__name__}; for a Workflow, "
-            "call its submit method"
-        )
-    # Each step is encoded alone, so that an error can name it.
-    encoded = {}
-    for name, step in steps.items():
-        try:
-            encoded[name] = msgspec.Raw(encode_request(step))
-        except InvalidRequest as error:
-            if not error.errors:
-                raise
-            [fault, *_] = error.errors
-            raise InvalidRequest.at(f"steps.{name}.{fault.field}", fault.detail) from None
-    return encoded
 
 
 def _path(workflow_id: str) -> str:

@@ -26,7 +26,7 @@ from timeball.client.api.current import (
     warn_if_variable_is_ignored,
 )
 from timeball.client.api.inheritance import with_derived, with_inherited
-from timeball.client.api.sync_client import SyncClient, run_sync
+from timeball.client.api.sync_client import SyncClient, as_async, run_sync
 from timeball.client.definitions.times import duration_ms, normalized
 from timeball.client.django import jobs
 from timeball.client.django.handlers import as_timeball_task
@@ -40,8 +40,8 @@ from timeball.client.messages.jobs import RESULT_ID, RESULT_TAG
 from timeball.client.messages.validation import suggestion
 from timeball.client.outbox.adapters import django as adapter
 from timeball.client.outbox.adapters.django_commit import after_commit
-from timeball.client.outbox.at_commit import AtCommit, cluster_id, when_created
-from timeball.client.outbox.destination import django_writer
+from timeball.client.outbox.at_commit import AtCommit, cluster_id
+from timeball.client.outbox.destination import in_transactions
 from timeball.client.outbox.table import OutboxTable, StoredRow
 from timeball.client.outbox.waiting import COMMIT_PREFIX
 from timeball.client.runtime.signatures import signature_of
@@ -186,9 +186,8 @@ class TimeballBackend(backends.BaseTaskBackend):
         # The result is read back from the stored form, so that it shows what the task will get.
         result = jobs.new_result(task, call.map_arguments(jobs.from_stored), "", task.queue_name)
         client = self.client
-        if writer := django_writer(transactions, key=call.result_id, target=client):
-            client = writer.sync_client()
-        created = client.create(
+        deferred = in_transactions(transactions, blocking=True, key=call.result_id, target=client)
+        creating = (deferred or as_async(client)).create(
             payload=payload,
             schedule=At(call.run_after) if call.run_after else None,
             # `get_result` finds the job by this tag if no outbox has its row.
@@ -196,11 +195,12 @@ class TimeballBackend(backends.BaseTaskBackend):
             limits=limits_of(task, args, kwargs),
             **self._call_options(task, args, kwargs),
         )
+        created = run_sync(creating)
         jobs.update(result, id=call.result_id or created.execution_id)
         notify = functools.partial(signals.task_enqueued.send, type(self), task_result=result)
-        if isinstance(writer, AtCommit):  # its request may fail, and later actions still run
+        if isinstance(deferred, AtCommit):  # its request may fail, and later actions still run
             responses: list[object] = []
-            when_created(client, created.execution_id, lambda job, _: responses.append(job))
+            deferred.when_created(created.execution_id, responses.append)
             after_commit(transactions.atomic, lambda: responses and notify())
         elif transactions.atomic:
             after_commit(transactions.atomic, notify)

@@ -5,6 +5,7 @@ from typing import Any
 
 from timeball.client.definitions.named_limits import AnyLimit, Limit, as_limits, resolve_limits
 from timeball.client.messages import LimitUse
+from timeball.client.runtime.django_project import DjangoTaskLike
 from timeball.client.runtime.signatures import signature_of
 
 _ATTRIBUTE = "timeball_limits"
@@ -31,19 +32,21 @@ def limited[F: Callable[..., Any]](*limits: AnyLimit) -> Callable[[F], F]:
     return decorate
 
 
-def declared_limits(task: Any) -> tuple[AnyLimit, ...]:
+def declared_limits(task: DjangoTaskLike) -> tuple[AnyLimit, ...]:
     """Return what `limited` has given a Django task."""
     return getattr(task.func, _ATTRIBUTE, ())
 
 
-def limits_of(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[LimitUse, ...]:
+def limits_of(
+    task: DjangoTaskLike, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> tuple[LimitUse, ...]:
     """Return the keys and costs of a call. Raises TypeError if the arguments do not fit."""
     if not (limits := declared_limits(task)):
         return ()
     return resolve_limits(limits, by_name(task, args, kwargs))
 
 
-def by_name(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+def by_name(task: DjangoTaskLike, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
     """Return the arguments of a call, with the defaults. Raises TypeError if they do not fit."""
     context = [None] if task.takes_context else []
     bound = signature_of(task.func).bind(*context, *args, **kwargs)

@@ -6,14 +6,13 @@ An argument that repeats a sensitive one of the running job is marked as sensiti
 """
 
 import copy
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import cached_property, partial
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import cached_property
 from types import MappingProxyType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from msgspec.structs import replace
 
-from timeball.client.api.client import Client
 from timeball.client.definitions.headers import (
     TRACE_HEADERS,
     TaskCall,
@@ -25,7 +24,7 @@ from timeball.client.definitions.headers import (
 )
 from timeball.client.definitions.named_limits import resolve_limits
 from timeball.client.definitions.sensitive import Masker, whole_strings
-from timeball.client.hooks.registry import AsyncCaller, Hook, call_blocking
+from timeball.client.hooks.registry import AsyncCaller, Hook, HookedTask, call_blocking
 from timeball.client.messages import NewJob, Recurring
 from timeball.client.runtime.lazy_imports import load_registrations
 from timeball.client.runtime.running import EXECUTION
@@ -45,7 +44,7 @@ class OutgoingJob:
 
     def __init__(
         self,
-        task: Any,
+        task: HookedTask,
         options: NewJob,
         headers: dict[str, str],
         arguments: Mapping[str, Any] | None,
@@ -67,7 +66,7 @@ class OutgoingJob:
 class OutgoingCall(NamedTuple):
     """A job to prepare. `task` is None for a job that no `Task` made, which has no hooks."""
 
-    task: Any
+    task: HookedTask | None
     job: NewJob
     arguments: Mapping[str, Any] | None = None
     """The arguments, if they cannot be decoded from the job."""
@@ -77,7 +76,7 @@ class OutgoingCall(NamedTuple):
         return () if self.task is None else self.task._hooks.before_enqueue
 
 
-def needs_preparing(*tasks: Any) -> bool:
+def needs_preparing(*tasks: HookedTask | None) -> bool:
     """Return False if `prepare` would not change the jobs of these tasks, which may be None."""
     for task in tasks:
         if task is None:
@@ -112,22 +111,9 @@ async def aprepare(calls: Iterable[OutgoingCall]) -> list[Any]:
     return batch.jobs()
 
 
-def send_prepared(
-    client: object, calls: Sequence[OutgoingCall], send: Callable[[list[Any]], Any]
-) -> Any:
-    """Return `send(jobs)` for a `SyncClient`, or a coroutine that awaits it for a `Client`."""
-
-    async def awaited() -> Any:
-        return await send(await aprepare(calls))
-
-    return awaited() if isinstance(client, Client) else send(prepare(calls))
-
-
-def create_prepared(client: object, task: Any, create: partial[Any]) -> Any:
-    """Like `send_prepared`, for a `create` that has been given its payload and options."""
-    fields = {k: v for k, v in create.keywords.items() if v is not None and k != "request_id"}
-    calls = [OutgoingCall(task, NewJob(**fields))]
-    return send_prepared(client, calls, lambda jobs: create(payload=jobs[0].payload))
+async def prepared(calls: Iterable[OutgoingCall], *, blocking: bool) -> list[Any]:
+    """Like `prepare` or `aprepare`, for a coroutine that serves both kinds of caller."""
+    return prepare(calls) if blocking else await aprepare(calls)
 
 
 class _Batch:
@@ -156,7 +142,8 @@ class _Batch:
         if not isinstance(payload, TaskCall) or not (self._context or call.hooks):
             return None
         headers = self._inherited | _of_application(payload.headers)
-        return OutgoingJob(call.task, call.job, headers, call.arguments)
+        # Only hooks read the task, and a job without one has none.
+        return OutgoingJob(cast(HookedTask, call.task), call.job, headers, call.arguments)
 
     def _job(self, outgoing: OutgoingJob) -> NewJob:
         job = outgoing.options

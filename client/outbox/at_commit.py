@@ -1,7 +1,6 @@
-"""The transport of clients whose creates wait in memory until Django's `atomic()` commits.
+"""`AtCommit`, the destination whose jobs wait in memory until Django's `atomic()` commits.
 
-It stands in for an outbox where a database has none. Encoding, hooks and middleware run at the
-call, so their errors still roll the transaction back. Only the request waits.
+It stands in for an outbox where a database has none.
 
 The cluster assigns ids, so a handle first has a *provisional* one: `COMMIT_PREFIX` and a random
 key. The job gets that key as a tag, by which any process can find it later. That fails for a call
@@ -9,7 +8,6 @@ with an idempotency key or a debounce, which may end up with an existing job. It
 to store until the commit.
 """
 
-import os
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -19,186 +17,124 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.client.api import facts
-from timeball.client.api.base import Forwarder
 from timeball.client.api.client import Client
+from timeball.client.api.create_middleware import CreateMany
 from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.refused_jobs import raise_if_refused
-from timeball.client.api.sync_client import SyncClient, invoke, run_sync
+from timeball.client.api.sync_client import SyncClient, as_async, run_sync
 from timeball.client.errors import OutcomeUnknown, TimeballError
-from timeball.client.messages import (
-    JobCreated,
-    MessageSent,
-    NewJob,
-    NewMessage,
-    NewWorkflow,
-    WorkflowCreated,
-)
+from timeball.client.messages import Duration, JobCreated, NewJob, NewWorkflow, WorkflowCreated
 from timeball.client.messages.jobs import RESULT_TAG
 from timeball.client.messages.options import MAX_TAGS
+from timeball.client.outbox.deferred import AfterCommit, Deferred, remembered_id
 from timeball.client.outbox.errors import NotCommitted
-from timeball.client.outbox.validation import job_row, message_row, workflow_row
-from timeball.client.outbox.waiting import COMMIT_PREFIX
-from timeball.client.outbox.writer import AfterCommit, Writer, remembered_id
+from timeball.client.outbox.interface import Located
+from timeball.client.outbox.table import NewRow
+from timeball.client.outbox.waiting import COMMIT_PREFIX, underlying_client
+from timeball.client.runtime.running import watch_for_call, watching
 from timeball.client.store.references import fields_of
-from timeball.client.transport.encoding import encode, encode_request
+from timeball.client.transport.encoding import encode
 
 _WORKFLOW_PREFIX = COMMIT_PREFIX + "wf-"
 _UNTAGGED_PREFIX = COMMIT_PREFIX + "pending-"
 _MAX_REMEMBERED = 10_000
 
-Created = JobCreated | WorkflowCreated
-SendMany = Callable[[SyncClient, Sequence[NewJob]], Sequence[JobCreated]]
-
 _found: dict[str, str] = {}
 """The cluster's ids by provisional ones. They never change, and a search is expensive."""
 
 
-class AtCommit(Writer):
-    """Sends its creates with `target`, or else the current client, once `after_commit` says so.
+class AtCommit(Deferred):
+    """Sends its jobs with `target`, or else the current client, once `after_commit` says so.
 
-    Without `after_commit` it only reads. `key` is as for a `Writer`.
+    Without `after_commit` it only locates jobs.
     """
 
-    drops_request_ids = False
-    send_many: SendMany
-    """Creates the jobs of one batch. A refusal is a job's result."""
-
     def __init__(
-        self, after_commit: AfterCommit | None, key: str = "", target: SyncClient | None = None
+        self,
+        after_commit: AfterCommit | None,
+        key: str = "",
+        target: SyncClient | None = None,
+        *,
+        blocking: bool,
     ) -> None:
-        super().__init__(None, (), key)
-        if target is not None:
-            self._middleware = target.stepped._middleware
+        super().__init__(target.stepped if target else underlying_client(), key, blocking=blocking)
         self._after_commit = after_commit
-        self._target = target or current_sync_client()
-        self._async_target = current_client()
-        self._handles: dict[str, list[Callable[[Any, Any], object]]] = {}
+        self.target = target or current_sync_client()
+        """The client of the commit, which Django never makes in an event loop."""
+        self.client = self.target if blocking else current_client()
+        # This is below the client's middleware, which has seen the jobs at the call.
+        self.send_batch: CreateMany = self.target.stepped._create_many
+        """Creates the jobs of one batch at the commit. A refusal is a job's result."""
+        self._handles: dict[str, list[Callable[[Any], object]]] = {}
         """For each call that still waits, the functions that update its handles."""
-        self.send_many = lambda client, jobs: run_sync(client.stepped._create_many(jobs))
-        self.methods = {
-            "_create": self._create,
-            "_create_batch": self._create_batch,
-            "_send_to": self._send_to,
-        }
 
-    async def _create(self, path: str, kind: type, body: bytes, request_id: str | None) -> Created:
-        if kind is WorkflowCreated:
-            what = workflow_row(body).name or "a workflow"
-            name, body = _tagged_workflow(body, request_id)
-            provisional: Created = WorkflowCreated("created", name)
-        else:
-            what = job_row(body).name
-            name, body = _tagged_job(body, request_id, self._key)
-            provisional = JobCreated("created", name, name)
-        self._note_keys(name, body)
+    async def _keep(
+        self, rows: Sequence[NewRow], request_id: str | None, is_batch: bool
+    ) -> list[str]:
+        assert self._after_commit is not None
+        tagged = dict(_tagged(row, request_id) for row in rows)
 
         async def send() -> None:
-            client = self._target.stepped
-            created: Any = await client._create(path, kind, body, request_id)
-            self._note(name, created)
-            if isinstance(created, WorkflowCreated):
-                client._warn_of_unserved(created.unserved)
-            elif created.queue_lacks:
-                client._warn_of(_decoded(body).queue, created.queue_lacks)
-
-        await self._postpone(what, [name], send)
-        return provisional
-
-    async def _create_batch(self, encoded: msgspec.Raw, _request_id: object) -> list[JobCreated]:
-        bodies = [bytes(each) for each in msgspec.msgpack.decode(encoded, type=list[msgspec.Raw])]
-        tasks = [job_row(body).name for body in bodies]
-        tagged = dict(_tagged_job(body) for body in bodies)
-        for name, body in tagged.items():
-            self._note_keys(name, body)
-
-        async def send() -> None:
-            direct = SyncClient(transport=_WithoutMiddleware(self._target.stepped))
-            results = self.send_many(direct, list(map(_decoded, tagged.values())))
+            if not is_batch:
+                [(name, body)] = tagged.items()
+                self._note(name, await self._send(rows[0]._replace(body=body), request_id))
+                return
+            results = await self.send_batch(list(map(_decoded, tagged.values())))
             for name, created in zip(tagged, results, strict=True):
                 self._note(name, created)
-            raise_if_refused(list(results))
-
-        await self._postpone(tasks[0], list(tagged), send)
-        return [JobCreated("created", name, name) for name in tagged]
-
-    async def _send_to(self, _: None, message: NewMessage, path: str) -> MessageSent:
-        body = encode_request(message)
-        what = message_row(body).name
-        name = _UNTAGGED_PREFIX + _new_key()
-        self.undecided.add(name)
-
-        async def send() -> None:
-            client = self._target.stepped
-            self._note(name, (await client._create(path, MessageSent, body, None)).job)
-
-        await self._postpone(what, [name], send)
-        job = JobCreated("created", name, name)
-        return MessageSent(
-            execution_id=name, message_id="", duplicate=False, applied_index=0, job=job
-        )
-
-    async def _postpone(
-        self, what: str, names: Sequence[str], send: Callable[[], Awaitable[None]]
-    ) -> None:
-        assert self._after_commit is not None
+            raise_if_refused(results)
 
         def committed() -> None:
             try:
                 # A replay could not recognise this request, whose tag is random.
                 run_sync(facts.as_logged(send))
             except TimeballError as error:
-                explain_failure_at_commit(error, f"the enqueue of {what}")
+                explain_failure_at_commit(error, f"the enqueue of {rows[0].name or 'a workflow'}")
                 raise
 
-        await self._check_cluster()
-        self._handles.update({name: [] for name in names})
+        # This raises in an outage or for a wrong API key, while the transaction can still roll
+        # back. The leader answers it without a write, and the role `submit` suffices.
+        await as_async(self.client).send_outbox_rows([], seen_index=0)
+        self._handles.update({name: [] for name in tagged})
         await self._after_commit(committed)
+        return list(tagged)
 
-    async def _check_cluster(self) -> None:
-        """Raise in an outage or for a wrong API key, while the transaction can still roll back."""
-        client = self._target if self._is_blocking else self._async_target
-        # The leader answers this without a write, and the role `submit` suffices.
-        await invoke(client, "send_outbox_rows", [], seen_index=0)
+    def _send(self, row: NewRow, request_id: str | None) -> Awaitable[JobCreated | WorkflowCreated]:
+        client = self.target.stepped
+        if row.kind == "workflow":
+            return client._create_workflow(row.body, request_id)
+        if row.kind == "message":
+            return client._create_or_send(row.body, row.queue)
+        return client._create_one(request_id, _decoded(row.body))
 
-    def _attach(self, client: Client, read: Callable[..., Any]) -> None:
-        super()._attach(client, read)
-        self._is_blocking = client._is_blocking
+    def when_created(self, given: str, update: Callable[[Any], object]) -> None:
+        if given in self._handles:
+            self._handles[given].append(update)
 
-    def _note(self, name: str, created: Any) -> None:
-        is_workflow = isinstance(created, WorkflowCreated)
-        _remember(name, created.workflow_id if is_workflow else created.execution_id)
+    def _note(self, name: str, created: JobCreated | WorkflowCreated) -> None:
+        _remember(
+            name, created.execution_id if isinstance(created, JobCreated) else created.workflow_id
+        )
         for update in self._handles.pop(name, ()):
-            update(created, self._target if self._is_blocking else self._async_target)
+            update(created)
 
-    async def _read_blocking(self, name: str, given: str, /, **options: Any) -> Any:
-        found = await remembered_id(given, partial(cluster_id, self._target.stepped, given))
-        return getattr(self._target, name)(found, **options)
+    async def locate(
+        self,
+        given: str,
+        wait_ms: Duration = 0,
+        *,
+        for_change: bool = False,  # noqa: ARG002
+    ) -> Located:
+        """Find the job by its tag. It exists as soon as the transaction has committed."""
+        if given.startswith(COMMIT_PREFIX):
+            given = await remembered_id(given, partial(self._find, given))
+        return Located(as_async(self.client), given, wait_ms)
 
-    async def _read(self, name: str, given: str, /, **options: Any) -> Any:
-        client = self._async_target
-        found = await remembered_id(given, partial(cluster_id, client, given))
-        return await getattr(client, name)(found, **options)
-
-
-class _WithoutMiddleware(Forwarder):
-    """Passes batches to a client below its middleware, which has seen their jobs at the call."""
-
-    def __init__(self, client: Client) -> None:
-        names = ("_create_batch", "_pause", "_warn_of")
-        self.methods = {name: getattr(client, name) for name in names}
-
-
-def transport_of(client: object) -> AtCommit | None:
-    """Return the transport of a client whose creates wait for a commit."""
-    route = getattr(getattr(client, "stepped", client), "_own", None)
-    return route.transport if route and isinstance(route.transport, AtCommit) else None
-
-
-def when_created(client: object, given: str, update: Callable[[Any, Any], object]) -> None:
-    """Have `update` called with the response for a provisional id, and with an ordinary client."""
-    transport = transport_of(client)
-    if transport is not None and given in transport._handles:
-        transport._handles[given].append(update)
+    async def _find(self, given: str) -> str:
+        if isinstance(self.client, Client):
+            return await cluster_id(self.client, given)
+        with watching(watch_for_call(is_wait=False)):
+            return await cluster_id(self.client.stepped, given)
 
 
 def check_storable(given: str) -> None:
@@ -218,9 +154,7 @@ def explain_failure_at_commit(error: TimeballError, what: str) -> None:
 
 
 async def cluster_id(client: Client, given: str) -> str:
-    """Return the cluster's id for one that may be provisional. Raises `NotCommitted`."""
-    if not given.startswith(COMMIT_PREFIX):
-        return given
+    """Return the cluster's id for a provisional one. Raises `NotCommitted`."""
     found = _found.get(given)
     if not found and not given.startswith(_UNTAGGED_PREFIX):
         found = await _search(client, given)
@@ -255,29 +189,33 @@ def _remember(given: str, found: str) -> None:
     _found[given] = found
 
 
-def _tagged_job(body: bytes, request_id: str | None = None, key: str = "") -> tuple[str, bytes]:
-    """Return the provisional id of an encoded job, and the job to send."""
+def _tagged(row: NewRow, request_id: str | None) -> tuple[str, bytes]:
+    """Return a row's provisional id, and the body to send."""
+    if row.kind == "job" and not request_id and (job := _with_tag(row.body, row.key)):
+        return COMMIT_PREFIX + row.key, job
+    if row.kind == "workflow" and not request_id and (flow := _with_tagged_step(row.body, row.key)):
+        return _WORKFLOW_PREFIX + row.key, flow
+    return _UNTAGGED_PREFIX + row.key, row.body
+
+
+def _with_tag(body: bytes, key: str) -> bytes | None:
+    """Return an encoded job with the tag of a key. None if it may not get one, or has no room."""
     job = _decoded(body)
-    is_own = not (job.idempotency_key or job.debounce or request_id)
-    if not is_own or len(job.tags) >= MAX_TAGS:
-        return _UNTAGGED_PREFIX + _new_key(), body
-    key = key or _new_key()
-    tags = list(dict.fromkeys([*job.tags, RESULT_TAG + key]))
-    return COMMIT_PREFIX + key, encode(fields_of(body) | {"tags": tags})
+    if job.idempotency_key or job.debounce or len(job.tags) >= MAX_TAGS:
+        return None
+    return encode(fields_of(body) | {"tags": list(dict.fromkeys([*job.tags, RESULT_TAG + key]))})
 
 
-def _tagged_workflow(body: bytes, request_id: str | None) -> tuple[str, bytes]:
-    """Like `_tagged_job`. The tag goes to a step without parents, whose job exists at once."""
+def _with_tagged_step(body: bytes, key: str) -> bytes | None:
+    """Like `_with_tag`. The tag goes to a step without parents, whose job exists at once."""
     workflow = msgspec.msgpack.decode(body, type=NewWorkflow)
     roots = [x for x, step in workflow.steps.items() if not (step.after or step.debounce)]
-    if workflow.idempotency_key or request_id or not roots:
-        return _UNTAGGED_PREFIX + _new_key(), body
+    if workflow.idempotency_key or not roots:
+        return None
     fields = fields_of(body)
     steps = fields_of(fields["steps"])
-    name, step = _tagged_job(bytes(steps[roots[0]]))
-    if not name.startswith(_UNTAGGED_PREFIX):
-        name = _WORKFLOW_PREFIX + name.removeprefix(COMMIT_PREFIX)
-    return name, encode(fields | {"steps": steps | {roots[0]: msgspec.Raw(step)}})
+    step = _with_tag(bytes(steps[roots[0]]), key)
+    return step and encode(fields | {"steps": steps | {roots[0]: msgspec.Raw(step)}})
 
 
 def _decoded(body: bytes) -> NewJob:
@@ -286,7 +224,3 @@ def _decoded(body: bytes) -> NewJob:
     options = {name: fields[name] for name in NewJob.__struct_fields__ if name in fields}
     payload = options.pop("payload", None)
     return replace(msgspec.msgpack.decode(encode(options), type=NewJob), payload=payload)
-
-
-def _new_key() -> str:
-    return os.urandom(16).hex()

@@ -10,7 +10,6 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from typing import Any
 
-from timeball.client.api.client import Client
 from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.times import duration_ms
 from timeball.client.errors import TimeballError
@@ -31,10 +30,10 @@ A handle cannot keep this, because a program may make a new one for each call.
 
 
 class HandleChanges:
-    """The changes of one job or workflow, by a handle whose client is `client`."""
+    """The changes of one job or workflow, by its handle."""
 
-    def __init__(self, client: object, target_id: str) -> None:
-        self._is_async = isinstance(client, Client)
+    def __init__(self, target_id: str, *, blocking: bool) -> None:
+        self._is_async = not blocking
         self._id = target_id
         self._transactions: Any = None
 

@@ -93,6 +93,15 @@ def wait_for_row(
     )
 
 
+def is_sent(databases: Sequence[Database], handle_id: str) -> bool:
+    """Return whether `wait_for_row` would return at once. Raises `RowRefused`."""
+    try:
+        wait_for_row(databases, handle_id, 0)
+    except NotCommitted, RowPending:
+        return False
+    return True
+
+
 def created_by(row: StoredRow) -> JobCreated | WorkflowCreated:
     """Return a row's job or workflow. Raises `RowRefused`, or TimeoutError if it is pending."""
     error: Unsent

@@ -1,39 +1,35 @@
-"""The transport of clients whose creates insert rows instead of sending requests.
+"""`ToOutbox`, the destination that inserts rows in the application's transaction.
 
-A task or workflow uses such a client in place of the current one, so encoding, hooks and middleware
-are those of a direct enqueue. The ids in its results name rows. A wait for such an id first waits
-for the row's job, and then continues with the current client.
+Its provisional ids are `ID_PREFIX` and a row's key. Once a relay has sent the row, that has the id
+of its job.
 """
 
 import asyncio
 import math
 import time
-from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
-from contextlib import closing
+from collections.abc import Callable, Hashable, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import NamedTuple
 
-import msgspec
-
-from timeball.client.api import facts
-from timeball.client.api.base import Forwarder
+from timeball.client.api.blocking_waits import check_wait
 from timeball.client.api.client import Client
-from timeball.client.api.current import configured_middleware, current_client, current_sync_client
-from timeball.client.api.sync_client import SyncClient, run_sync
+from timeball.client.api.current import current_client, current_sync_client
+from timeball.client.api.sync_client import SyncClient, as_async, run_sync
 from timeball.client.definitions.times import duration_ms
-from timeball.client.messages import JobCreated, JobsCreated, MessageSent, WorkflowCreated
+from timeball.client.messages import MAX_DELAY_MS, Duration, JobCreated
 from timeball.client.outbox import table
 from timeball.client.outbox.adapters.base import Borrowed, Database
-from timeball.client.outbox.errors import NotCommitted
+from timeball.client.outbox.deferred import AfterCommit, Deferred, has_key, remembered_id
+from timeball.client.outbox.interface import Located
 from timeball.client.outbox.own_rows import send_at_commit
 from timeball.client.outbox.relay import name_suffix
 from timeball.client.outbox.sender import log
-from timeball.client.outbox.validation import job_row, message_row, workflow_row
 from timeball.client.outbox.waiting import (
     ID_PREFIX,
     NO_RELAY,
-    PROVISIONAL_PREFIXES,
     UNRELAYED_MS,
+    is_sent,
     is_test_cluster,
     relay_once,
     underlying_client,
@@ -41,11 +37,6 @@ from timeball.client.outbox.waiting import (
     wait_for_row,
 )
 from timeball.client.transport import guards
-from timeball.client.transport.flow import Send, Steps
-from timeball.client.transport.scopes import current_loop
-
-AfterCommit = Callable[[Callable[[], object]], Awaitable[None]]
-"""Has a function called when the caller's transactions have committed."""
 
 _CHANGE_WAIT_MS = 10_000
 """How long a message, a pause or a cancel waits for the relay to create its job."""
@@ -70,123 +61,37 @@ class _Sighting(NamedTuple):
 _sightings: dict[Hashable, _Sighting] = {}
 
 
-class _Batch(msgspec.Struct):
-    jobs: list[msgspec.Raw]
+class ToOutbox(Deferred):
+    """Writes to `connection`. Its handles look for their rows in `databases`, or else there."""
 
-
-class _Keys(msgspec.Struct):
-    """The fields by which a job or a workflow may end up as an existing one."""
-
-    idempotency_key: Any = None
-    debounce: Any = None
-
-
-class _Undecided(str):
-    """A status that can be logged, but not used to tell a new job from a duplicate."""
-
-    __slots__ = ()
-    __hash__ = str.__hash__
-
-    def __eq__(self, other: object) -> bool:
-        if other in ("created", "duplicate"):
-            raise NotCommitted(
-                "in a transaction, a call with a key cannot tell yet whether it is a duplicate. "
-                "Without an outbox, read its status after atomic(); with one, read that of "
-                "Outbox.created(job.id) after the commit"
-            )
-        return str.__eq__(self, other)
-
-    def __ne__(self, other: object) -> bool:
-        return not self == other
-
-
-PENDING: Any = _Undecided("pending")
-
-
-class Writer(Forwarder):
-    """Writes to `connection`. Its handles look for their rows in `databases`, or else there.
-
-    `key` is for a caller that writes one job, and needs to know the row's key beforehand.
-    """
-
-    forwarded: Sequence[str] = tuple(name for name, each in facts.FACTS.items() if each.of_handle)
     drops_request_ids = True
 
     def __init__(
-        self, connection: Borrowed | None, databases: Sequence[Database], key: str = ""
+        self,
+        connection: Borrowed | None,
+        databases: Sequence[Database],
+        key: str = "",
+        *,
+        blocking: bool,
     ) -> None:
-        # Django's backend gives the id of a task's result as the key.
-        self._key = key
+        self._current = underlying_client()
+        super().__init__(self._current, key, blocking=blocking)
         self._connection = connection
         self._databases = databases
-        self._current = underlying_client()
-        if self._current is None:  # a task's process cannot get the functions of its worker
-            self._middleware = configured_middleware()
-        else:
-            self._middleware = self._current._middleware
         self._ids: dict[str, str] = {}
-        self.undecided: set[str] = set()
-        """The provisional ids of the calls that may be duplicates."""
-        self.methods = {}
+        """The cluster's ids by provisional ones."""
 
-    def client(self) -> Client:
-        """Return the client that uses this transport."""
-        client = Client(middleware=self._middleware, now_ms=lambda: 0, transport=self)
-        self._attach(client, self._read)
-        return client
+    @property
+    def client(self) -> Client | SyncClient:
+        return current_sync_client() if self.is_blocking else current_client()
 
-    def sync_client(self) -> SyncClient:
-        """Return its blocking form instead."""
-        client = _WritingClient(middleware=self._middleware, transport=self)
-        self._attach(client.stepped, self._read_blocking)
-        return client
+    async def _keep(self, rows: Sequence[table.NewRow], *_: object) -> list[str]:
+        for check in guards.BEFORE_WRITE.copy():  # a deploy check refuses writes here, by raising
+            check()
+        await self._write(rows)
+        return [ID_PREFIX + row.key for row in rows]
 
-    def _attach(self, client: Client, read: Callable[..., Any]) -> None:
-        """The reads are not in `methods`: that cycle would keep the connection alive."""
-        # A rollback may undo this client's writes. So a durable task's replay does not skip them,
-        # and large values stay in the row instead of going to the object store.
-        client.is_transactional = True
-        client.drops_request_ids = self.drops_request_ids
-        client._forward({name: partial(read, name) for name in self.forwarded})
-        client._forward({**client._forwarded, "load": partial(_load, client._is_blocking)})
-
-    async def drive[T](self, steps: Steps[T], /) -> T:
-        """Write the flow's request, which is never retried, and return its response."""
-        with closing(steps):
-            request = next(steps)
-        assert isinstance(request, Send), "a flow begins with a request"
-        return cast("T", await self._respond(request.path, request.body or b""))
-
-    async def _respond(self, path: str, body: bytes, /) -> object:
-        if path == "/v1/workflows":
-            [name] = await self._write([workflow_row(body)])
-            self._note_keys(name, body)
-            return WorkflowCreated("created", name)
-        if path == "/v1/jobs":
-            row = job_row(body)
-            [name] = await self._write([row._replace(key=self._key or row.key)])
-            self._note_keys(name, body)
-            return JobCreated("created", name, name)
-        if path == "/v1/messages":
-            [name] = await self._write([message_row(body)])
-            self.undecided.add(name)
-            job = JobCreated("created", name, name)
-            return MessageSent(
-                execution_id=name, message_id="", duplicate=False, applied_index=0, job=job
-            )
-        if path != "/v1/jobs/batch":
-            raise TypeError("this client only writes to an outbox: use current_client()")
-        jobs = msgspec.msgpack.decode(body, type=_Batch).jobs
-        names = await self._write([job_row(bytes(job)) for job in jobs])
-        for name, each in zip(names, jobs, strict=True):
-            self._note_keys(name, each)
-        return JobsCreated([JobCreated("created", name, name) for name in names], 0)
-
-    def _note_keys(self, name: str, body: bytes | msgspec.Raw) -> None:
-        if _has_keys(body):
-            self.undecided.add(name)
-
-    async def _write(self, rows: Sequence[table.NewRow]) -> list[str]:
+    async def _write(self, rows: Sequence[table.NewRow]) -> None:
         connection = self._connection
         assert connection is not None
         dialect, database = await connection.describe()
@@ -206,110 +111,78 @@ class Writer(Forwarder):
                 # This process may talk to another cluster than the one that the rows are for.
                 if relay.endswith(name_suffix(cluster)):
                     send_at_commit(outbox, database, cluster, await connection.driver(), keys)
-        return [ID_PREFIX + key for key in keys]
 
-    def resolve(self, given: str, wait_ms: int) -> str:
-        """Return the cluster's execution or workflow id for an id that may name a row."""
-        if given.startswith(ID_PREFIX) and given not in self._ids:
+    async def locate(
+        self, given: str, wait_ms: Duration = 0, *, for_change: bool = False
+    ) -> Located:
+        """Wait until a relay has sent the row. That time counts toward `wait_ms`."""
+        client = self.client
+        if not given.startswith(ID_PREFIX):
+            return Located(as_async(client), given, wait_ms)
+        limit_ms = _CHANGE_WAIT_MS if for_change else duration_ms(wait_ms, "wait_ms")
+        if isinstance(client, SyncClient) and not for_change:
+            # The client may refuse the wait for the job, and that must not come after this one.
+            check_wait(limit_ms, client._worker_loop, partial(is_sent, self._databases, given))
+        began_s = time.monotonic()
+
+        def left_ms() -> int:
+            if limit_ms >= MAX_DELAY_MS:  # it stands for no limit
+                return limit_ms
+            return max(limit_ms - int((time.monotonic() - began_s) * 1_000), 0)
+
+        found = await remembered_id(given, partial(self._wait_for_id, given, left_ms))
+        return Located(as_async(client), found, left_ms())
+
+    async def _wait_for_id(self, given: str, left_ms: Callable[[], int]) -> str:
+        if self.is_blocking:
+            return self._id_in_row(given, left_ms())
+        in_thread = self._databases[0].in_test_thread if is_test_cluster() else asyncio.to_thread
+        while (wait_ms := left_ms()) > _THREAD_WAIT_MS:
+            with suppress(TimeoutError):
+                return await in_thread(self._id_in_row, given, _THREAD_WAIT_MS)
+        return await in_thread(self._id_in_row, given, wait_ms)
+
+    def _id_in_row(self, given: str, wait_ms: int) -> str:
+        if given not in self._ids:
             made = wait_for_row(self._databases, given, wait_ms)
             self._ids[given] = (
                 made.execution_id if isinstance(made, JobCreated) else made.workflow_id
             )
-        return self._ids.get(given, given)
-
-    async def _read_blocking(self, name: str, given: str, /, **options: Any) -> Any:
-        limit = _Limit(name, options)
-
-        async def resolve() -> str:
-            return self.resolve(given, limit.left_ms())
-
-        found = await remembered_id(given, resolve)
-        return getattr(current_sync_client(), name)(found, **limit.options())
-
-    async def _read(self, name: str, given: str, /, **options: Any) -> Any:
-        limit = _Limit(name, options)
-        found = await remembered_id(given, partial(self._resolve_in_thread, given, limit))
-        return await getattr(current_client(), name)(found, **limit.options())
-
-    async def _resolve_in_thread(self, given: str, limit: _Limit) -> str:
-        in_thread = self._databases[0].in_test_thread if is_test_cluster() else asyncio.to_thread
-        while given.startswith(ID_PREFIX):
-            left_ms = limit.left_ms()
-            try:
-                given = await in_thread(self.resolve, given, min(left_ms, _THREAD_WAIT_MS))
-            except TimeoutError:
-                if left_ms <= _THREAD_WAIT_MS:
-                    raise
-        return given
+        return self._ids[given]
 
 
-class LateWriter(Writer):
+class ToOutboxLate(ToOutbox):
     """Writes its rows only once `after_commit` says so, each in a transaction of its own.
 
     That is for a caller with transactions on several databases, any of which may roll back.
+
+    It is also for a transaction which changes a job at its commit. A row that was relayed before a
+    cancel would find its key taken, or join the job that is about to be cancelled. There, rows
+    without a key need not wait, and go to `at_once`.
     """
 
-    def __init__(self, connection: Borrowed, after_commit: AfterCommit, key: str = "") -> None:
-        super().__init__(connection, (), key)
+    def __init__(
+        self,
+        connection: Borrowed,
+        after_commit: AfterCommit,
+        key: str,
+        at_once: ToOutbox | None,
+        *,
+        blocking: bool,
+    ) -> None:
+        super().__init__(connection, (), key, blocking=blocking)
         self._after_commit = after_commit
+        self._at_once = at_once
 
-    async def _write(self, rows: Sequence[table.NewRow]) -> list[str]:
+    async def _write(self, rows: Sequence[table.NewRow]) -> None:
+        if self._at_once is not None and not any(map(has_key, rows)):
+            await self._at_once._write(rows)
+            self._databases = self._at_once._databases
+            return
         assert self._connection is not None
         self._databases = [(await self._connection.describe())[1]]
         write = super()._write
         await self._after_commit(lambda: run_sync(write(rows)))
-        return [ID_PREFIX + row.key for row in rows]
-
-
-class OrderedWriter(LateWriter):
-    """Writes rows with a key late, and others with `at_once`.
-
-    That is for a transaction which changes a job at its commit. A row that was relayed before a
-    cancel would find its key taken, or join the job that is about to be cancelled.
-    """
-
-    def __init__(self, connection: Borrowed, after_commit: AfterCommit, at_once: Writer) -> None:
-        super().__init__(connection, after_commit, at_once._key)
-        self._at_once = at_once
-
-    async def _write(self, rows: Sequence[table.NewRow]) -> list[str]:
-        if any(row.kind == "message" or _has_keys(row.body) for row in rows):
-            return await super()._write(rows)
-        names = await self._at_once._write(rows)
-        self._databases = self._at_once._databases
-        return names
-
-
-def _has_keys(body: bytes | msgspec.Raw) -> bool:
-    return msgspec.msgpack.decode(body, type=_Keys) != _Keys()
-
-
-def is_undecided(client: object, given: str) -> bool:
-    """Return whether a provisional id that this client has returned may be of a duplicate."""
-    route = getattr(getattr(client, "stepped", client), "_own", None)
-    transport = route and route.transport
-    return isinstance(transport, Writer) and given in transport.undecided
-
-
-async def remembered_id(given: str, resolve: Callable[[], Awaitable[str]]) -> str:
-    """Return what `resolve` does. A durable run may outlast the row that has its job's id."""
-    if not given.startswith(PROVISIONAL_PREFIXES):
-        return given
-    return await facts.remembered(facts.Read(given, "row", str, is_constant=True), resolve)
-
-
-class _WritingClient(SyncClient):
-    """The current client makes its waits, so it may refuse them before the wait for the relay."""
-
-    def _check_wait(
-        self, method: str, kwargs: Mapping[str, Any], has_ended: Callable[[], bool] = lambda: False
-    ) -> None:
-        if current_loop() is not None:
-            current_sync_client()._check_wait(method, kwargs, has_ended)
-
-
-async def _load(blocking: bool, value: Any) -> Any:
-    return current_sync_client().load(value) if blocking else await current_client().load(value)
 
 
 async def _insert(connection: Borrowed, dialect: str, rows: Sequence[table.NewRow]) -> Hashable:
@@ -351,19 +224,3 @@ async def _active_relay(connection: Borrowed, dialect: str, outbox: tuple[str, H
     relay = holder if silent_ms < 3 * table.LEASE_MS else ""
     _sightings[outbox] = _Sighting(relay, time_s, warned_s)
     return relay
-
-
-class _Limit:
-    """Shares a call's `wait_ms` between the wait for the relay and the wait for the job."""
-
-    def __init__(self, method: str, options: Mapping[str, Any]) -> None:
-        self._options = options
-        default_ms = _CHANGE_WAIT_MS if facts.of(method).changes else 0
-        self._wait_ms = duration_ms(options.get("wait_ms", default_ms), "wait_ms")
-        self._began_s = time.monotonic()
-
-    def left_ms(self) -> int:
-        return max(self._wait_ms - int((time.monotonic() - self._began_s) * 1_000), 0)
-
-    def options(self) -> dict[str, Any]:
-        return {k: self.left_ms() if k == "wait_ms" else v for k, v in self._options.items()}

@@ -10,7 +10,8 @@ from timeball.client.handlers.executors import RunIn
 from timeball.client.handlers.task_policy import RetryOn
 from timeball.client.messages import Retry, Schedule
 from timeball.client.messages.durations import either
-from timeball.client.tasks.definition import Options, Task
+from timeball.client.tasks.base import Options
+from timeball.client.tasks.definition import Task
 from timeball.client.tasks.options import OtherTaskOptions, TaskOptions
 from timeball.client.values.unchecked import CheckArguments
 

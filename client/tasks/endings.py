@@ -3,6 +3,7 @@
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from importlib import import_module
 from typing import Any
 from weakref import WeakValueDictionary
@@ -14,10 +15,12 @@ from timeball.client.definitions.times import normalized
 from timeball.client.errors import NotFound, PermissionDenied
 from timeball.client.handlers.context import ExecutionContext, NonRetryable, mark_sensitive
 from timeball.client.messages import EndedJob, EndedStateName, ParentResult, Reaction
-from timeball.client.outbox.destination import reading_client
+from timeball.client.outbox.destination import for_id
+from timeball.client.outbox.interface import wait_for_job
 from timeball.client.tasks.arguments import InvalidArguments, Parameters
+from timeball.client.tasks.base import AnyTask
 from timeball.client.tasks.envelope import Envelope
-from timeball.client.tasks.results import wait_for_result
+from timeball.client.tasks.results import result_in
 from timeball.client.tasks.step_arguments import decode_with_parents, fetch_parents
 from timeball.client.values.plain import copy_plain
 from timeball.client.values.value_types import ANY, decode_result
@@ -26,7 +29,7 @@ from timeball.client.workflows.steps import INPUTS
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _REFUSED = ("debounce", "expires_at", "idempotency_key", "on_end", "schedule")
 """Options that a reacting task must not have. An app's default expiry or deadline is left out."""
-_defined: WeakValueDictionary[tuple[str, ...], Any] = WeakValueDictionary()
+_defined: WeakValueDictionary[tuple[str, ...], AnyTask] = WeakValueDictionary()
 """The latest task of this process by name, by name and app, and by name, app and queue."""
 
 
@@ -82,20 +85,22 @@ class Ending:
         if self.state != "succeeded":
             return None
         task = defined_task(self.task, self._app, self.queue)
-        client = reading_client(self.id, task and task.app, blocking=blocking)
-        decode = task._result_type if task else lambda x, types: decode_result(ANY, x, types)
+        destination = for_id(self.id, task.app if task else None, blocking=blocking)
+        decode = task._result_type if task else partial(decode_result, ANY)
         # A durable reaction's replay may then repeat the result after the job has expired.
         with facts.by_handle():
-            result = wait_for_result(client, self.task, decode, self.id, 0)
-            return result if blocking else await result
+            execution = await wait_for_job(destination, self.id, 0)
+        return await result_in(execution, self.task, decode, destination, 0)
 
 
-def reaction_of(task: Any) -> Reaction:
+def reaction_of(task: AnyTask) -> Reaction:
     """Return the option `on_end` that names a task. Raises TypeError if it cannot react."""
     what = f"task {task.name!r} cannot be used for on_end"
     if not ending_parameter(task._parameters):
         raise TypeError(f"{what}: it must take one argument, as in def ended(ending: Ending)")
-    given = {name: value for name, value in task.options.items() if value is not None}
+    given: dict[str, Any] = {
+        name: value for name, value in task.options.items() if value is not None
+    }
     if refused := given.keys() & _REFUSED:
         name = min(refused)
         raise TypeError(f"{what}: it runs once for each ending, at once, so remove its {name}")
@@ -113,14 +118,14 @@ def reaction_of(task: Any) -> Reaction:
     return normalized(Reaction(**fields))
 
 
-def note_definition(task: Any) -> None:
+def note_definition(task: AnyTask) -> None:
     """Let reactions in this process find a task, whose annotations decode its arguments."""
     app = task.app.name if task.app else ""
     for name in (task.name, *task.aliases):
         _defined[name,] = _defined[name, app] = _defined[name, app, task.queue] = task
 
 
-def defined_task(name: str, app: str, queue: str) -> Any:
+def defined_task(name: str, app: str, queue: str) -> AnyTask | None:
     """Return the task of a job, or None. The job may have been moved, or name no app."""
     found = _defined.get((name, app, queue)) or _defined.get((name, app))
     # Another app's task of the same name would decode the arguments by the wrong annotations.
@@ -137,7 +142,7 @@ def ending_parameter(parameters: Parameters) -> str:
 
 
 async def reaction_arguments(
-    reacting: Any, call: Envelope, context: ExecutionContext, *, blocking: bool
+    reacting: AnyTask, call: Envelope, context: ExecutionContext, *, blocking: bool
 ) -> dict[str, Any]:
     """Return the arguments for a reaction's function, and mask the sensitive ones in them."""
     assert call.ending is not None
@@ -164,7 +169,7 @@ async def reaction_arguments(
     return arguments
 
 
-def stored_arguments(reacting: Any, call: Envelope) -> dict[str, Any]:
+def stored_arguments(reacting: AnyTask, call: Envelope) -> dict[str, Any]:
     """Like `reaction_arguments`, from the payload alone. Raises `InvalidArguments`."""
     assert call.ending is not None
     ended = call.ending
@@ -188,7 +193,7 @@ def stored_arguments(reacting: Any, call: Envelope) -> dict[str, Any]:
     return {name: ending}
 
 
-def _ended_task(reacting: Any, ended: EndedJob) -> Any:
+def _ended_task(reacting: AnyTask, ended: EndedJob) -> AnyTask | None:
     """A handler's process has imported only the module of the reacting task."""
     if reacting.app and not defined_task(ended.task, ended.app, ended.queue):
         for module in reacting.app.include:

@@ -10,16 +10,14 @@ from timeball.client.definitions.sensitive import Masker
 from timeball.client.definitions.times import normalized
 from timeball.client.messages import DeclaredLimit, LimitUse, RateLimit
 from timeball.client.messages.validation import validated
+from timeball.client.tasks.app_base import AppBase
 from timeball.client.tasks.arguments import Parameters
 
 
-class LimitMethods:
+class LimitMethods(AppBase):
     """A base of `App`."""
 
-    name: str
-    _limits: dict[str, tuple[Limit, object]]
-    """Each with the import of the module that declared it."""
-    _tasks: dict[str, Any]
+    _tasks: Mapping[str, object]
 
     def limit(
         self,

@@ -32,6 +32,7 @@ from timeball.client.messages import (
 from timeball.client.messages.durations import either, with_ms_names
 from timeball.client.messages.options import JobOptionKeywords
 from timeball.client.messages.validation import suggestion, validated
+from timeball.client.tasks.app_base import AppBase
 from timeball.client.tasks.arguments import Parameters
 from timeball.client.tasks.declared_job import undeclarable
 from timeball.client.tasks.time_zones import in_zone_of
@@ -161,7 +162,7 @@ def with_start(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def checked_options(
-    options: Mapping[str, Any], task: str, others: Sequence[str], app: Any
+    options: Mapping[str, Any], task: str, others: Sequence[str], app: AppBase | None
 ) -> dict[str, Any]:
     """Return options under their `…_ms` names, with tags as tuples. Raises TypeError.
 
@@ -189,7 +190,7 @@ def checked_options(
     return _with_pin({**options, **fields}, app, task)
 
 
-def _with_pin(options: dict[str, Any], app: Any, task: str) -> dict[str, Any]:
+def _with_pin(options: dict[str, Any], app: AppBase | None, task: str) -> dict[str, Any]:
     """Replace `pinned` with the job option `pin`. Raises TypeError."""
     if (pinned := options.pop("pinned", None)) is None:
         return options
@@ -201,7 +202,7 @@ def _with_pin(options: dict[str, Any], app: Any, task: str) -> dict[str, Any]:
             "app = App(name, version=...) and @app.task(pinned=True)"
         )
     # The empty name lets `pinned=False` override an inherited pin, which None could not.
-    return {**options, "pin": app.name if pinned else ""}
+    return {**options, "pin": app.name if pinned and app else ""}
 
 
 def _check_retry(retry: object, caller: str) -> None:

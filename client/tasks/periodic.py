@@ -14,7 +14,7 @@ from timeball.client.messages import MAX_BATCH, DeclaredJob, Recurring, Schedule
 from timeball.client.messages.schedule_list import app_module
 from timeball.client.runtime.lazy_imports import values_in
 from timeball.client.runtime.script_names import importable_name, variables_of
-from timeball.client.tasks.app import App
+from timeball.client.tasks.app import App, apps_of
 from timeball.client.tasks.declared_job import (
     DECLARABLE,
     ScheduleSender,
@@ -70,7 +70,7 @@ class PeriodicTasks:
         self._decoders = {name: entry.task.arguments for name, entry in entries.items()}
 
         names, defined = self._own_modules(tasks, modules)
-        apps = {task.app for task in tasks if task.app is not None}
+        apps = apps_of(tasks)
         defined += [task for app in apps for task in app.tasks.values()]
         self._app_objects = apps
         self._apps = sorted({app.name for app in apps})
@@ -231,7 +231,7 @@ def _own_job(task: Task[..., Any], module: str, name: str) -> DeclaredJob:
 
 
 def _declared_job(task: Task[..., Any], schedule: DeclaredSchedule) -> DeclaredJob:
-    module = owner_module(task, schedule.module)
+    module = owner_module(task.app, schedule.module)
     # Django's settings may have been loaded only after the task's module.
     options = {**schedule.options, "schedule": in_zone_of(task.app, schedule.options["schedule"])}
     try:

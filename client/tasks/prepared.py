@@ -1,13 +1,12 @@
 """`PreparedCall`: a call with its own options, for `enqueue_many`."""
 
-from typing import Any
-
 from msgspec.structs import replace
 
 from timeball.client.definitions.times import normalized
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import NewJob
 from timeball.client.messages.validation import validated
+from timeball.client.tasks.base import AnyTask
 
 
 class PreparedCall:
@@ -18,7 +17,7 @@ class PreparedCall:
 
     __slots__ = ("_job", "_task")
 
-    def __init__(self, task: Any, job: NewJob) -> None:
+    def __init__(self, task: AnyTask, job: NewJob) -> None:
         self._task = task
         # A node would find an invalid option only after it has accepted the earlier requests.
         self._job = normalized(job)
@@ -32,7 +31,7 @@ class PreparedCall:
         return f"<prepared call of task {self._task.name!r}>"
 
 
-def unpack(call: PreparedCall, sender: Any) -> tuple[Any, NewJob]:
+def unpack(call: PreparedCall, sender: AnyTask) -> tuple[AnyTask, NewJob]:
     """Return a call's task and job. Raises TypeError unless it suits a batch of `sender`."""
     task = call._task
     if task._hooks is not sender._hooks:  # all copies of a task share them

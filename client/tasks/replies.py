@@ -1,15 +1,17 @@
 """The asker's side of a request: its typed reply, or the error that says why there is none."""
 
 from datetime import timedelta
-from typing import Any, overload
+from typing import Any
 
 import msgspec
 
-from timeball.client.api.sync_client import SyncClient, run_sync
+from timeball.client.api.blocking_waits import check_wait
+from timeball.client.api.sync_client import SyncClient
 from timeball.client.api.wait_reasons import REASON_TIMEOUT_MS, known_reason, with_reason
 from timeball.client.definitions.times import duration_ms
-from timeball.client.messages import TYPES_KEY, MessageSent, RequestView, WaitReason
+from timeball.client.messages import TYPES_KEY, RequestView, WaitReason
 from timeball.client.outbox.destination import wait_limit
+from timeball.client.outbox.interface import Destination
 from timeball.client.runtime.running import calling_execution
 from timeball.client.values.value_types import ValueType, decode_message
 from timeball.client.values.value_types import value_type as type_of
@@ -102,127 +104,26 @@ def reply_of(
         ) from None
 
 
-async def _ask(handle: Any, reply_type: Any, wait: timedelta | None, **message: Any) -> Any:
-    call = handle._call
+async def ask(
+    destination: Destination, given: str, reply_type: Any, wait: timedelta | None, **message: Any
+) -> Any:
+    """Send a request to the job of a handle, and return its reply."""
     kind = type_of(reply_type)  # a bad one must fail before the send
     wait_ms = duration_ms(wait_limit(None, wait), "wait")
-    client = vars(handle).get("client")
-    if wait_ms and isinstance(client, SyncClient):
+    if isinstance(destination.client, SyncClient):
         # Before the send, or each retry would leave a request.
-        client._check_wait("wait_for_reply", {"wait_ms": wait_ms})
-    sent: MessageSent = await call("send_request", **message)
+        check_wait(wait_ms, destination.client._worker_loop)
+    client, job, _ = await destination.locate(given, for_change=True)
+    sent = await client.send_request(job, **message)
     if wait_ms and (context := calling_execution()) is not None:
         # The warning must come before the wait, which may never end.
-        request = await call("wait_for_reply", message_id=sent.message_id, wait_ms=0)
+        request = await client.wait_for_reply(job, message_id=sent.message_id, wait_ms=0)
         # In the same queue, the asked job may need this slot. A durable task could suspend instead.
         is_risky = context.durable is not None or context.queue == request.queue
         if is_risky and request.status == "pending":
             context.warn(_KEEPS_SLOT)
-    request = await call("wait_for_reply", message_id=sent.message_id, wait_ms=wait_ms)
+    request = await client.wait_for_reply(job, message_id=sent.message_id, wait_ms=wait_ms)
     if wait_ms and request.status == "pending":
-        reason = await known_reason(call("wait_reason", timeout_ms=REASON_TIMEOUT_MS))
+        reason = await known_reason(client.wait_reason(job, timeout_ms=REASON_TIMEOUT_MS))
         raise ReplyTimeout(request.execution_id, request.message_id, reason=reason)
     return reply_of(request, kind)
-
-
-class SyncAsking:
-    """A base of `SyncTaskJob`."""
-
-    __slots__ = ()
-
-    @overload
-    def ask[T](
-        self,
-        topic: str,
-        value: Any,
-        reply_type: type[T],
-        /,
-        *,
-        wait: timedelta | None = None,
-        message_id: str | None = None,
-        value_type: Any = None,
-    ) -> T: ...
-    @overload
-    def ask(
-        self,
-        topic: str,
-        value: Any = None,
-        reply_type: Any = ...,
-        /,
-        *,
-        wait: timedelta | None = None,
-        message_id: str | None = None,
-        value_type: Any = None,
-    ) -> Any: ...
-    def ask(
-        self,
-        topic: str,
-        value: Any = None,
-        reply_type: Any = Any,
-        /,
-        *,
-        wait: timedelta | None = None,
-        message_id: str | None = None,
-        value_type: Any = None,
-    ) -> Any:
-        """Send a request for the task's `receive_request`, and return its reply.
-
-        Args:
-            topic: The name that the task passes to `receive_request`.
-            value: Anything that a message can be. `value_type` is as in `send_message`.
-            reply_type: The annotation of the reply. One that does not fit raises TypeError.
-            wait: The longest wait; zero only sends and checks. Default: no limit.
-            message_id: A repeat with the same id gets the same reply. Default: random.
-
-        Raises:
-            RequestFailed: The task has rejected the request, or has ended without a reply.
-            ReplyTimeout: It did not reply within `wait`. It keeps the request.
-            Conflict: It had already ended, or has too many unread messages.
-        """
-        options = {"message_id": message_id, "value_type": value_type}
-        return run_sync(_ask(self, reply_type, wait, name=topic, value=value, **options))
-
-
-class Asking:
-    """A base of `TaskJob`."""
-
-    __slots__ = ()
-
-    @overload
-    async def ask[T](
-        self,
-        topic: str,
-        value: Any,
-        reply_type: type[T],
-        /,
-        *,
-        wait: timedelta | None = None,
-        message_id: str | None = None,
-        value_type: Any = None,
-    ) -> T: ...
-    @overload
-    async def ask(
-        self,
-        topic: str,
-        value: Any = None,
-        reply_type: Any = ...,
-        /,
-        *,
-        wait: timedelta | None = None,
-        message_id: str | None = None,
-        value_type: Any = None,
-    ) -> Any: ...
-    async def ask(
-        self,
-        topic: str,
-        value: Any = None,
-        reply_type: Any = Any,
-        /,
-        *,
-        wait: timedelta | None = None,
-        message_id: str | None = None,
-        value_type: Any = None,
-    ) -> Any:
-        """Like `SyncTaskJob.ask`."""
-        options = {"message_id": message_id, "value_type": value_type}
-        return await _ask(self, reply_type, wait, name=topic, value=value, **options)

@@ -15,13 +15,16 @@ from timeball.client.messages import (
     Time,
     Timetable,
 )
+from timeball.client.tasks.base import AnyTask
 from timeball.client.tasks.envelope import envelope_of
 
 
 class _Schedule:
     """What both kinds of handle know. `is_masked` says that the view has no sensitive value."""
 
-    def __init__(self, client: Client, task: Any, view: TaskScheduleView, is_masked: bool) -> None:
+    def __init__(
+        self, client: Client, task: AnyTask, view: TaskScheduleView, is_masked: bool
+    ) -> None:
         self._client = client
         self._task = task
         self._payload = view.payload

@@ -6,14 +6,15 @@ from contextlib import aclosing
 from typing import Any
 
 from timeball.client.api.blocking_waits import check_wait
-from timeball.client.api.sync_client import run_sync
+from timeball.client.api.client import Client
+from timeball.client.api.sync_client import SyncClient, run_sync
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.messages import STREAM_END, Discard, StreamEntry
-from timeball.client.outbox.destination import RowPending
+from timeball.client.outbox.errors import RowPending
 from timeball.client.runtime.running import watch_for_call, watching
 from timeball.client.values.value_types import ValueType, decode_message
 
-Locate = Callable[[], Coroutine[Any, Any, tuple[Any, str]]]
+Locate = Callable[[], Coroutine[Any, Any, tuple[Client | SyncClient, str]]]
 """Returns the client that can read a job's streams, and the id of its execution.
 
 Raises `RowPending` after a short wait if the job is still a row in an outbox.
@@ -52,7 +53,7 @@ class _Reader[T]:
                     left_ms = self._wait_ms - int((time.monotonic() - began_s) * 1_000)
                     if left_ms <= 0:
                         raise
-        limit = {} if left_ms is None else {"wait_ms": left_ms}
+        limit: dict[str, Any] = {} if left_ms is None else {"wait_ms": left_ms}
         return client.stream(
             execution_id, self._name, after=self.position, follow=self._follow, **limit
         )

@@ -41,8 +41,8 @@ class _Redirect(Redirect):
     catalog: Catalog
     worker: InlineWorker
 
-    def note_task(self, task: Any) -> None:
-        self.catalog.note(task)
+    def note_task(self, task: object) -> None:
+        self.catalog.note(as_task(task))
 
     def holding_jobs(self) -> AbstractContextManager[None]:
         return self.worker.holding_jobs()
@@ -176,7 +176,7 @@ class RecordingCluster:
         """The exceptions of all failed attempts so far, in order."""
         return list(self._parts()[1].errors)
 
-    def enqueued(self, task: Any = None) -> list[Enqueued]:
+    def enqueued(self, task: object = None) -> list[Enqueued]:
         """Return the jobs that were created, in order, whether they have run or not.
 
         Each run of a schedule counts as a job, from when it is due.
@@ -206,7 +206,7 @@ class RecordingCluster:
         while self._redirect.relay():
             pass
 
-    def assert_enqueued(self, task: Any, /, *args: Any, **kwargs: Any) -> Enqueued:
+    def assert_enqueued(self, task: object, /, *args: Any, **kwargs: Any) -> Enqueued:
         """Check that exactly one job of a task has these arguments, and return it.
 
         Arguments that are left out may have any value. Raises AssertionError, listing the jobs.
@@ -214,7 +214,7 @@ class RecordingCluster:
         __tracebackhide__ = True
         return self._expect(1, task, args, kwargs)[0]
 
-    def assert_not_enqueued(self, task: Any = None, /, *args: Any, **kwargs: Any) -> None:
+    def assert_not_enqueued(self, task: object = None, /, *args: Any, **kwargs: Any) -> None:
         """Check that no job of a task has these arguments; without a task, that there is no job."""
         __tracebackhide__ = True
         if task is not None:
@@ -239,7 +239,7 @@ class RecordingCluster:
             )
 
     def _expect(
-        self, count: int, task: Any, args: Sequence[Any], kwargs: dict[str, Any]
+        self, count: int, task: object, args: Sequence[Any], kwargs: dict[str, Any]
     ) -> list[Enqueued]:
         __tracebackhide__ = True
         name = _name_of(task)
@@ -359,5 +359,5 @@ def _target(client: Client) -> ProxyTarget:
         return ProxyTarget(client, loop=loop)
 
 
-def _name_of(task: Any) -> str:
+def _name_of(task: object) -> str:
     return task if isinstance(task, str) else as_task(task).name

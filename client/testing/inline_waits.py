@@ -7,16 +7,10 @@ runs inside the wait.
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
+from timeball.client.api.task_waits import wait_report
 from timeball.client.errors import Conflict
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.messages import (
-    WATCH_CHECKPOINT,
-    ActivityName,
-    CheckpointResult,
-    CheckpointWrite,
-    WaitTarget,
-    WaitWatch,
-)
+from timeball.client.messages import ActivityName, CheckpointResult, CheckpointWrite, WaitTarget
 
 
 @dataclass(eq=False)
@@ -61,8 +55,4 @@ class InlineWaits:
             wait.has_given_up |= result.idle
 
     def _report(self, wait: _Wait, activity: ActivityName) -> CheckpointResult:
-        context = wait.context
-        watch = WaitWatch(activity=activity, awaits=wait.target)
-        return self._write(
-            CheckpointWrite(context.execution_id, context.token, WATCH_CHECKPOINT, watch=watch)
-        )
+        return self._write(wait_report(wait.context.delivery, wait.target, activity))

@@ -40,6 +40,7 @@ from timeball.client.handlers.run_hooks import (
 from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.hooks.registry import HookKind, Hooks, call_blocking
 from timeball.client.runtime.django_project import closing_connections
+from timeball.client.tasks.definition import Task
 from timeball.client.tasks.routing import TaskRoute
 from timeball.client.worker.lease import BatchCall, Lease, Route
 
@@ -102,7 +103,7 @@ class FailureNotifier:
             if work := self._record(lease, error, in_worker_loop=True, final=final):
                 await self._call(work)
 
-        if OBSERVERS or self._hooks_of(lease) is not None:
+        if OBSERVERS or self._hooked_task(lease) is not None:
             self._start(lease, run())
 
     def notify_while_blocked(self, lease: Lease, error: BaseException) -> None:
@@ -126,13 +127,13 @@ class FailureNotifier:
 
     def warn_if_recovered(self, lease: Lease) -> None:
         """Warn if middleware has made a success of an attempt whose `on_failure` hooks have run."""
-        hooks = self._hooks_of(lease) if "on_failure" in lease.context.notes else None
-        if hooks is not None and "on_failure" in hooks.of_run:
+        task = self._hooked_task(lease) if "on_failure" in lease.context.notes else None
+        if task is not None and "on_failure" in task._hooks.of_run:
             log.warning(
                 "execution %s succeeds although the on_failure hooks of task %r have run, because "
                 "middleware has handled the error; handle it in the task to keep them from running",
                 lease.delivery.execution_id,
-                hooks.task.name,
+                task.name,
             )
 
     async def close(self, abandoned: list[Lease], wait_ms: int) -> None:
@@ -158,8 +159,8 @@ class FailureNotifier:
     ) -> Callable[[], None] | None:
         """Tell the error trackers. Return a function that calls the hooks, if any are due."""
         context = lease.context
-        hooks = self._hooks_of(lease)
-        if not (hooks or OBSERVERS):
+        task = self._hooked_task(lease)
+        if not (task or OBSERVERS):
             return None
         # An error after a cancellation is no failure of the job, so trackers do not get it.
         if context.must_stop and context.cancelled:
@@ -176,10 +177,10 @@ class FailureNotifier:
     def _hook_calls(
         self, lease: Lease, failure: HookKind | None, error: BaseException, in_worker_loop: bool
     ) -> Callable[[], None] | None:
-        if (hooks := self._hooks_of(lease)) is None:
+        if (task := self._hooked_task(lease)) is None:
             return None
         context = lease.context
-        task = hooks.task
+        hooks = task._hooks
         # A job that its deadline has cancelled has failed for good, unlike one that a user has
         # cancelled.
         if failure is None and (overdue := deadline_error(context)):
@@ -197,11 +198,11 @@ class FailureNotifier:
         run.error = original_error(error)
         return partial(_call_hooks, hooks, due, run, in_worker_loop)
 
-    def _hooks_of(self, lease: Lease) -> Hooks | None:
+    def _hooked_task(self, lease: Lease) -> Task[..., Any] | None:
         # A batch's call is no job. Each of its jobs is reported, and gets its hooks, by itself.
         route = None if isinstance(lease, BatchCall) else self._routes[lease.queue]
         task = route.task_of(lease.context) if isinstance(route, TaskRoute) else None
-        return task._hooks if task is not None and task._hooks.of_run else None
+        return task if task is not None and task._hooks.of_run else None
 
     async def _is_dead(self, lease: Lease) -> bool:
         assert self._access.target is not None

@@ -16,16 +16,10 @@ from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
 
+from timeball.client.api.task_waits import wait_report
 from timeball.client.errors import Conflict, TimeballError
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, post
-from timeball.client.messages import (
-    WATCH_CHECKPOINT,
-    ActivityName,
-    CheckpointResult,
-    CheckpointWrite,
-    WaitTarget,
-    WaitWatch,
-)
+from timeball.client.messages import ActivityName, CheckpointResult, WaitTarget
 from timeball.client.runtime.running import Watch, result_of, watching
 from timeball.client.transport.scopes import clock_of
 from timeball.client.worker.idle_leases import is_idle
@@ -231,8 +225,7 @@ class TaskWaits:
         delivery = waiter.lease.delivery
         if delivery.token not in self._leases:
             return None
-        watch = WaitWatch(activity=activity, awaits=wait.target)
-        item = CheckpointWrite(delivery.execution_id, delivery.token, WATCH_CHECKPOINT, watch=watch)
+        item = wait_report(delivery, wait.target, activity)
         with suppress(TimeballError, ExecutionCancelled):
             result: CheckpointResult = await self._write(item)
             return result

@@ -100,6 +100,8 @@ class Returning[T](Protocol):
 
     name: str
 
+    @property
+    def _result_type(self) -> Callable[..., Any]: ...
     def __call__(self, *args: Any, **kwargs: Any) -> T: ...
 
 
@@ -145,7 +147,7 @@ class Step[T]:
     def outputs_of[R](self, task: Returning[R], /) -> list[R]: ...
     def outputs_of(self, task: Returning[Any], /) -> Any:
         """Like `output`, for the results of the steps of `task` that this one adds at run time."""
-        return Output(self, cast("Any", task)._result_type, base_name(task.name))
+        return Output(self, task._result_type, base_name(task.name))
 
     def after(self, *parents: Steps, when: When | None = None) -> Self:
         """Make this step wait for these steps too, and return it.

@@ -1,36 +1,51 @@
 """`Workflow`, which submits a graph of steps and waits for its result."""
 
-import asyncio
 import contextlib
 import copy
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
-from typing import Any, Literal, Self, overload
+from typing import Any, Literal, Self, cast, overload
 
 from timeball.client.api import facts
 from timeball.client.api.client import Client
-from timeball.client.api.sync_client import SyncClient, invoke, run_sync, then
+from timeball.client.api.sync_client import SyncClient, as_async, run_sync
 from timeball.client.api.wait_reasons import REASON_TIMEOUT_MS, known_reason, with_reason
 from timeball.client.definitions.times import Duration
 from timeball.client.errors import Conflict, NotFound
-from timeball.client.hooks.enqueue import needs_preparing, send_prepared
+from timeball.client.hooks.enqueue import needs_preparing, prepared
 from timeball.client.messages import (
     ENDED,
     MessageSent,
     NewStep,
+    StepState,
     StepView,
     WaitReason,
     WorkflowChanged,
     WorkflowCreated,
     WorkflowState,
     WorkflowSummary,
+    WorkflowView,
     clip,
     is_reference,
 )
-from timeball.client.outbox import destination
-from timeball.client.outbox.destination import RowPending, RowRefused, Unsent
+from timeball.client.outbox.adapters import borrow
+from timeball.client.outbox.adapters.base import Borrowed
+from timeball.client.outbox.at_commit import check_storable
+from timeball.client.outbox.deferred import Deferred
+from timeball.client.outbox.destination import (
+    for_enqueue,
+    for_id,
+    for_stored_id,
+    refuse_other_use,
+    wait_limit,
+)
+from timeball.client.outbox.errors import RowPending, RowRefused, Unsent
+from timeball.client.outbox.handle_changes import HandleChanges, refuse_wait_for_own_commit
+from timeball.client.outbox.interface import Destination, ToCluster
+from timeball.client.outbox.outbox import AppWithOutboxes
+from timeball.client.outbox.waiting import COMMIT_PREFIX
 from timeball.client.workflows.steps import Graph, Step, Steps, calls_of, decoder_of, flatten
 
 _MAX_FAILURES = 100
@@ -72,42 +87,53 @@ class WorkflowFailed(Exception):
 class _Run:
     workflow_id: str
     status: Literal["created", "duplicate"] = field(compare=False)
-    _read: Callable[..., Any] = field(repr=False, compare=False)
-    _client: Any = field(default=None, repr=False, compare=False)
+    _workflow: Workflow[Any] | None = field(repr=False, compare=False)
+    _destination: Destination | None = field(default=None, repr=False, compare=False)
+    """Only a handle that a durable task has stored may lack it, or its workflow."""
 
     def __post_init__(self) -> None:
-        if destination.is_undecided(self._client, self.workflow_id):
-            vars(self)["status"] = destination.PENDING
-        if self.workflow_id.startswith(destination.COMMIT_PREFIX):
-            destination.when_created(self._client, self.workflow_id, self._become)
+        if isinstance(self._destination, Deferred):
+            if self.workflow_id in self._destination.pending:
+                vars(self)["status"] = "pending"
+            self._destination.when_created(self.workflow_id, self._become)
 
-    def _become(self, created: WorkflowCreated, client: object) -> None:
+    def _become(self, created: WorkflowCreated) -> None:
         """Turn into an ordinary handle at the commit, unless the caller may have stored the id."""
         if "keeps_id" not in vars(self):
             vars(self).update(workflow_id=created.workflow_id, status=created.status)
-            vars(self).update(_client=client)
 
     @property
     def id(self) -> str:
         """The string to store. `Workflow.job` takes it."""
-        if self.workflow_id.startswith(destination.COMMIT_PREFIX):
-            destination.check_storable(self.workflow_id)
+        if self.workflow_id.startswith(COMMIT_PREFIX):
+            check_storable(self.workflow_id)
             vars(self)["keeps_id"] = True
         return self.workflow_id
 
-    async def _call(self, method: str, /, **options: Any) -> Any:
+    @property
+    def _where(self) -> Destination:
+        if self._destination is None:
+            raise ValueError(f"this handle has no client: use workflow.job({self.id!r})")
+        return self._destination
+
+    async def _call[V](
+        self, call: Callable[[Client, str], Awaitable[V]], *, is_change: bool = False
+    ) -> V:
+        """Make a call with a client and the run's id in the cluster."""
         if self.workflow_id == _EMPTY_ID:
             raise NotFound("the run of an empty group has no steps")
-        if self._client is None:
-            raise ValueError(f"this handle has no client: use workflow.job({self.id!r})")
         with facts.by_handle():
-            return await invoke(self._client, method, self.id, **options)
+            client, found, _ = await self._where.locate(self.id, for_change=is_change)
+            return await call(client, found)
+
+    async def _view(self, **query: Any) -> WorkflowView:
+        return await self._call(lambda client, run: client.workflow(run, **query))
 
     async def _state(self, **freshness: Any) -> WorkflowState:
         if self.workflow_id == _EMPTY_ID:
             return "succeeded"
         try:
-            summary: WorkflowSummary = await self._call("workflow", max_steps=0, **freshness)
+            summary = await self._view(max_steps=0, **freshness)
         # A run that was enqueued in a transaction is only an outbox row until a relay sends it.
         except RowPending:
             return "running"
@@ -119,7 +145,7 @@ class _Run:
         if self.workflow_id == _EMPTY_ID:
             return {"done": 0, "total": 0}
         try:
-            counts = (await self._call("workflow", max_steps=0)).step_counts
+            counts = (await self._view(max_steps=0)).step_counts
         except Unsent:
             return None
         return {"done": sum(counts.get(each, 0) for each in ENDED), "total": sum(counts.values())}
@@ -128,7 +154,7 @@ class _Run:
         return await self._state(consistency="strong") == "running"
 
     async def _cancel(self, force: bool) -> bool:
-        changes = destination.HandleChanges(self._client, self.workflow_id)
+        changes = HandleChanges(self.workflow_id, blocking=self._where.is_blocking)
         if not await changes.must_wait(self._is_running):
             return await self._cancel_now(force)
         what = f"the cancel of workflow {self.workflow_id}"
@@ -137,44 +163,52 @@ class _Run:
 
     async def _cancel_now(self, force: bool) -> bool:
         try:
-            return bool((await self._call("cancel_workflow", force=force)).status == "changed")
+            changed = await self._call(
+                lambda client, run: client.cancel_workflow(run, force=force), is_change=True
+            )
         except NotFound, RowRefused:  # a workflow in the archive can only be read
             # An ended run needs no cancel, and `_state` raises NotFound for an unknown one.
             if await self._state() == "running":
                 raise
             return False
+        return changed.status == "changed"
 
-    def _result(self, wait_ms: Duration) -> Any:
-        destination.refuse_wait_for_own_commit(self.workflow_id, wait_ms)
-        return self._read(self.id, wait_ms=wait_ms)
+    async def _result(self, wait_ms: Duration) -> Any:
+        refuse_wait_for_own_commit(self.workflow_id, wait_ms)
+        if self._workflow is None:
+            raise ValueError(
+                "this stored handle does not know its workflow: pass the enqueue method itself to "
+                f"checkpoint, or call get_result({self.id!r}) on the workflow"
+            )
+        with facts.by_handle():
+            return await self._workflow._result(self._where, self.id, wait_ms)
 
     async def _retry(self) -> WorkflowChanged:
-        changed: WorkflowChanged = await self._call("retry_workflow")
+        changed = await self._call(lambda client, run: client.retry_workflow(run), is_change=True)
         if changed.status != "changed":
             raise Conflict(f"cannot retry workflow {self.id}: none of its steps has failed")
         return changed
 
     async def _send(self, step: str, **message: Any) -> MessageSent:
-        changes = destination.HandleChanges(self._client, self.workflow_id)
+        changes = HandleChanges(self.workflow_id, blocking=self._where.is_blocking)
         if not await changes.must_wait(partial(self._has_unfinished_job, step)):
             return await self._send_now(step, **message)
         recipient = await self._execution_of(step)
         return await changes.postpone_message(recipient, message, partial(self._send_now, step))
 
     async def _has_unfinished_job(self, step: str) -> bool:
-        found = (await self._call("workflow", step=step, consistency="strong")).steps.get(step)
+        found = (await self._view(step=step, consistency="strong")).steps.get(step)
         return bool(found and found.execution_id and found.state not in ENDED)
 
     async def _send_now(self, step: str, **message: Any) -> MessageSent:
-        send = partial(invoke, self._client, "send_message", **message)
+        send = partial(as_async(self._where.client).send_message, **message)
         find = partial(self._execution_of, step)
         # A durable task's replay must recognise this send, even if the step has another execution
         # now.
-        sent: MessageSent = await facts.change_found(("step", self.id, step), find, send)
-        return sent
+        return await facts.change_found(("step", self.id, step), find, send)
 
     async def _execution_of(self, step: str) -> str:
-        found = (await self._call("workflow", step=step)).steps.get(step)
+        found = (await self._view(step=step)).steps.get(step)
         if found is None:
             raise NotFound(f"workflow {self.id} has no step {step!r}")
         if found.execution_id is None:
@@ -195,9 +229,7 @@ class SyncWorkflowRun[T](_Run):
 
     def result(self, *, wait: timedelta | None = None, wait_ms: Duration | None = None) -> T:
         """Wait for at most `wait`, or without a limit. Raises as `Workflow.result` does."""
-        with facts.by_handle():
-            value: T = self._result(destination.wait_limit(wait_ms, wait))
-        return value
+        return cast(T, run_sync(self._result(wait_limit(wait_ms, wait))))
 
     def cancel(self, *, force: bool = False) -> bool:
         """Cancel it as `Client.cancel_workflow` does. Return False if that changed nothing."""
@@ -238,9 +270,7 @@ class WorkflowRun[T](_Run):
 
     async def result(self, *, wait: timedelta | None = None, wait_ms: Duration | None = None) -> T:
         """Like `SyncWorkflowRun.result`."""
-        with facts.by_handle():
-            value: T = await self._result(destination.wait_limit(wait_ms, wait))
-        return value
+        return cast(T, await self._result(wait_limit(wait_ms, wait)))
 
     async def cancel(self, *, force: bool = False) -> bool:
         """Like `SyncWorkflowRun.cancel`."""
@@ -290,7 +320,7 @@ class Workflow[T]:
     ) -> None: ...
     def __init__(self, result: Steps, /, *others: Steps, name: str = "") -> None:
         self.name = name
-        self._connection: destination.Borrowed | None = None
+        self._connection: Borrowed | None = None
         self._is_group = not isinstance(result, Step)
         results = list(flatten([result]))
         graph = Graph()
@@ -303,25 +333,26 @@ class Workflow[T]:
         return f"<workflow {self.name!r} of {len(self.steps)} steps>"
 
     @property
-    def _app(self) -> object:
+    def _app(self) -> AppWithOutboxes | None:
         """The first app of its tasks that has an outbox, if any."""
-        return next((task.app for task in self._tasks if task.app and task.app.outboxes), None)
+        apps = (task.app for task in self._tasks if task is not None)
+        return next((app for app in apps if app and app.outboxes), None)
 
     def using(self, connection: object, /) -> Self:
         """Return a copy that enqueues in a connection's transaction; see `Task.using`."""
         bound = copy.copy(self)
-        bound._connection = destination.borrow(connection)
+        bound._connection = borrow(connection)
         return bound
 
     def enqueue(self, *, idempotency_key: str | None = None) -> SyncWorkflowRun[T]:
         """Start one run: `submit` with `current_sync_client`."""
-        client = destination.enqueuing_sync_client(self._connection, self._app)
-        return self.submit(client, idempotency_key=idempotency_key)
+        destination = run_sync(for_enqueue(self._connection, self._app, blocking=True))
+        return cast(SyncWorkflowRun[T], run_sync(self._send(destination, idempotency_key)))
 
     async def aenqueue(self, *, idempotency_key: str | None = None) -> WorkflowRun[T]:
         """Like `enqueue`, for async code. It uses `current_client`."""
-        client = await destination.enqueuing_client(self._connection, self._app)
-        return await self.submit(client, idempotency_key=idempotency_key)
+        destination = await for_enqueue(self._connection, self._app, blocking=False)
+        return cast(WorkflowRun[T], await self._send(destination, idempotency_key))
 
     def job(self, workflow_id: str, /) -> SyncWorkflowRun[T]:
         """Return the handle of a run, given the `id` of an earlier handle.
@@ -333,53 +364,55 @@ class Workflow[T]:
             NotFound: There is no such run, it is no longer retained, or it is another workflow's.
             ValueError: This workflow has no name.
         """
-        client = run_sync(self._find(workflow_id, blocking=True))
-        return SyncWorkflowRun(workflow_id, "created", partial(self.result, client), client)
+        destination = run_sync(self._find(workflow_id, blocking=True))
+        return SyncWorkflowRun(workflow_id, "created", self, destination)
 
     async def ajob(self, workflow_id: str, /) -> WorkflowRun[T]:
         """Like `job`, for async code."""
-        client = await self._find(workflow_id, blocking=False)
-        return WorkflowRun(workflow_id, "created", partial(self.result, client), client)
+        destination = await self._find(workflow_id, blocking=False)
+        return WorkflowRun(workflow_id, "created", self, destination)
 
-    async def _find(self, given: str, blocking: bool) -> Any:
-        """Return the client for a run's handle. Raises as `job` does."""
+    async def _find(self, given: str, blocking: bool) -> Destination:
+        """Return the destination for a run's handle. Raises as `job` does."""
         if not self.name:
             raise ValueError("only a name tells this workflow's runs from others: pass name=...")
         if given == _EMPTY_ID and self._is_group:
-            return destination.reading_client(given, self._app, blocking)
+            return for_id(given, self._app, blocking=blocking)
         if not self.steps:
             raise ValueError("a workflow recognises its runs by a step, so give it at least one")
         # The id may come from a user, and another app may use the same name. So the run must also
         # have one of these steps, with its task and queue.
         step = self._results[0][0] if self._results else next(iter(self._calls))
         own = self._calls[step].task
+        assert own is not None
 
         async def has_step() -> bool:
             try:
-                run = await invoke(client, "workflow", given, step=step, consistency="strong")
+                client, run_id, _ = await destination.locate(given)
             except Unsent as unsent:
                 return unsent.row.name == self.name
+            run = await client.workflow(run_id, step=step, consistency="strong")
             found = run.steps.get(step)
             is_same = found and found.queue == own.queue and found.task in (own.name, *own.aliases)
             return bool(run.name == self.name and is_same)
 
         with contextlib.suppress(NotFound):
-            client = destination.finding_client(given, self._app, blocking)
+            destination = for_stored_id(given, self._app, blocking=blocking)
             if await facts.is_own(given, self.name, has_step):
-                return client
+                return destination
         raise NotFound(
             f"workflow {self.name!r} has no run {clip(given, 80)!r}, or it is no longer retained"
         )
 
     def get_result(self, workflow_id: str, /, *, wait_ms: Duration | None = None) -> T:
         """Wait for a run and return its result: `result` with the current client."""
-        client: SyncClient = destination.reading_client(workflow_id, self._app, blocking=True)
-        return self.result(client, workflow_id, wait_ms=wait_ms)
+        destination = for_id(workflow_id, self._app, blocking=True)
+        return cast(T, run_sync(self._result(destination, workflow_id, wait_limit(wait_ms))))
 
     async def aget_result(self, workflow_id: str, /, *, wait_ms: Duration | None = None) -> T:
         """Like `get_result`, for async code."""
-        client: Client = destination.reading_client(workflow_id, self._app, blocking=False)
-        return await self.result(client, workflow_id, wait_ms=wait_ms)
+        destination = for_id(workflow_id, self._app, blocking=False)
+        return cast(T, await self._result(destination, workflow_id, wait_limit(wait_ms)))
 
     @overload
     def submit(
@@ -392,27 +425,23 @@ class Workflow[T]:
     def submit(self, client: Client | SyncClient, /, *, idempotency_key: str | None = None) -> Any:
         """Create all steps, or none. Await it with a `Client`. Raises as `create_workflow` does."""
         if self._connection is not None:
-            destination.refuse_other_use(repr(self), client)
+            refuse_other_use(repr(self))
+        cluster = ToCluster(client)
+        sending = self._send(cluster, idempotency_key)
+        return run_sync(sending) if cluster.is_blocking else sending
 
-        def run(created: WorkflowCreated) -> _Run:
-            kind = WorkflowRun if isinstance(client, Client) else SyncWorkflowRun
-            return kind(created.workflow_id, created.status, partial(self.result, client), client)
-
-        def create(steps: dict[str, NewStep]) -> Any:
-            return client.create_workflow(steps, name=self.name, idempotency_key=idempotency_key)
-
-        if not self.steps:
-            empty = run(WorkflowCreated("created", _EMPTY_ID))
-            return asyncio.sleep(0, empty) if isinstance(client, Client) else empty
-        if not needs_preparing(*self._tasks):
-            return then(client, partial(create, self.steps), run)
-
-        def send(jobs: list[NewStep]) -> Any:
-            return create(dict(zip(names, jobs, strict=True)))
-
-        names = list(self.steps)
-        calls = calls_of(self.steps, self._calls)
-        return then(client, partial(send_prepared, client, calls, send), run)
+    async def _send(self, destination: Destination, idempotency_key: str | None) -> _Run:
+        kind = SyncWorkflowRun if destination.is_blocking else WorkflowRun
+        steps = self.steps
+        if not steps:
+            return kind(_EMPTY_ID, "created", self, destination)
+        if needs_preparing(*self._tasks):
+            jobs = await prepared(calls_of(steps, self._calls), blocking=destination.is_blocking)
+            steps = dict(zip(steps, jobs, strict=True))
+        created = await destination.creates.create_workflow(
+            steps, name=self.name, idempotency_key=idempotency_key
+        )
+        return kind(created.workflow_id, created.status, self, destination)
 
     @overload
     def result(
@@ -437,17 +466,15 @@ class Workflow[T]:
             TimeoutError: It did not end within `wait_ms`. It keeps running.
             NotFound: The workflow does not exist, or is no longer retained.
         """
-        wait_ms = destination.wait_limit(wait_ms)
-        if isinstance(client, Client):
-            return self._result(client, workflow_id, wait_ms)
-        return run_sync(self._result(client, workflow_id, wait_ms))
+        cluster = ToCluster(client)
+        reading = self._result(cluster, workflow_id, wait_limit(wait_ms))
+        return run_sync(reading) if cluster.is_blocking else reading
 
-    async def _result(
-        self, client: Client | SyncClient, workflow_id: str, wait_ms: Duration
-    ) -> Any:
-        if workflow_id == _EMPTY_ID and self._is_group:
+    async def _result(self, destination: Destination, given: str, wait_ms: Duration) -> Any:
+        if given == _EMPTY_ID and self._is_group:
             return []
-        summary = await invoke(client, "wait_for_workflow", workflow_id, wait_ms=wait_ms)
+        client, workflow_id, left_ms = await destination.locate(given, wait_ms)
+        summary = await client.wait_for_workflow(workflow_id, wait_ms=left_ms)
         if summary.state == "running":
             counts = ", ".join(f"{n} {state}" for state, n in summary.step_counts.items())
             text = f"{_describe(summary)} has not ended; its steps: {counts}"
@@ -456,7 +483,7 @@ class Workflow[T]:
         if summary.state != "succeeded":
             raise await _failure(client, summary)
         only = None if self._is_group else self._results[0][0]
-        steps = (await invoke(client, "workflow", workflow_id, step=only)).steps
+        steps = (await client.workflow(workflow_id, step=only)).steps
         values = []
         for name, decode in self._results:
             if name not in steps:
@@ -466,33 +493,36 @@ class Workflow[T]:
                 raise WorkflowFailed(summary, {name: steps[name]})
             result = steps[name].result
             if is_reference(result):
-                result = await invoke(client, "load", value=result)
+                result = await client.load(value=result)
             values.append(decode(result, steps[name].result_types))
         return values if self._is_group else values[0]
 
 
-async def _wait_reason(client: Client | SyncClient, workflow_id: str) -> WaitReason | None:
+async def _wait_reason(client: Client, workflow_id: str) -> WaitReason | None:
     """Return what holds up a step. It asks about one unfinished step of each of five tasks."""
-    ask = partial(invoke, client, timeout_ms=REASON_TIMEOUT_MS)
-    steps = []
-    for state in "scheduled", "running":
-        steps += (await ask("workflow", workflow_id, state=state, max_steps=100)).steps.values()
+    read = partial(client.workflow, workflow_id, max_steps=100, timeout_ms=REASON_TIMEOUT_MS)
+    steps = [
+        *(await read(state="scheduled")).steps.values(),
+        *(await read(state="running")).steps.values(),
+    ]
     by_task = {x.task: x.execution_id for x in steps if x.execution_id}
-    found = [await ask("wait_reason", one) for one in list(by_task.values())[:5]]
+    found = [
+        await client.wait_reason(one, timeout_ms=REASON_TIMEOUT_MS)
+        for one in list(by_task.values())[:5]
+    ]
     return max(filter(None, found), key=lambda one: one.stuck, default=None)
 
 
-async def _failure(client: Client | SyncClient, summary: WorkflowSummary) -> WorkflowFailed:
+async def _failure(client: Client, summary: WorkflowSummary) -> WorkflowFailed:
     # A dead step is the cause, and skipped ones are usually only its consequence.
-    state = next((each for each in ("dead", "cancelled") if each in summary.step_counts), "skipped")
-    view = await invoke(
-        client, "workflow", summary.workflow_id, state=state, max_steps=_MAX_FAILURES
-    )
+    causes: tuple[StepState, ...] = ("dead", "cancelled")
+    state: StepState = next((each for each in causes if each in summary.step_counts), "skipped")
+    view = await client.workflow(summary.workflow_id, state=state, max_steps=_MAX_FAILURES)
     traceback = ""
     first = next(iter(view.steps.values()), None)
     if first is not None and first.error and first.execution_id:
         with contextlib.suppress(NotFound):  # its dead letter was purged
-            attempts = (await invoke(client, "execution", first.execution_id)).attempts
+            attempts = (await client.execution(first.execution_id)).attempts
             traceback = next((each.backtrace for each in reversed(attempts) if each.backtrace), "")
     return WorkflowFailed(summary, view.steps, traceback)
 

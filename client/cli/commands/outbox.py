@@ -13,6 +13,7 @@ from timeball.client.cli.options import flag, option
 from timeball.client.outbox import table
 from timeball.client.outbox.outbox import Outbox, outboxes_of
 from timeball.client.outbox.table import StoredRow
+from timeball.client.tasks.app import apps_of
 from timeball.client.worker.hosting.discovery import WorkerStartError, discover, set_up_django
 
 _OVERDUE_MS = 60_000
@@ -56,7 +57,7 @@ def _find(module: str | None, database: str | None) -> list[Outbox]:
     # A Django project's outboxes come from its settings. Discovery may have skipped the set-up, or
     # only warned of its failure. Broken settings must be an error, not a missed outbox.
     set_up_django(required=True)
-    if found := outboxes_of(tasks):
+    if found := outboxes_of(apps_of(tasks)):
         return found
     raise click.UsageError(
         "no outbox was found: give --database, or --app with an App that has one"

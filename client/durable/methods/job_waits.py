@@ -4,15 +4,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from timeball.client.api.sync_client import invoke
 from timeball.client.durable.errors import JobFailed
 from timeball.client.durable.record.calls import DurableCall, Fields
-from timeball.client.durable.record.handles import task_of
 from timeball.client.errors import from_problem
 from timeball.client.messages import Checkpoint, JobCreated, clip, split_result
-from timeball.client.outbox.destination import PROVISIONAL_PREFIXES, RowPending, finding_client
-from timeball.client.tasks.definition import result_type_of
-from timeball.client.tasks.results import SyncTaskJob, TaskJob
+from timeball.client.outbox.destination import for_stored_id
+from timeball.client.outbox.errors import RowPending
+from timeball.client.outbox.interface import wait_for_job
+from timeball.client.outbox.waiting import PROVISIONAL_PREFIXES
+from timeball.client.tasks.results import SyncTaskJob, TaskJob, task_of
 from timeball.client.values.hashes import hash_of
 
 _CHECK_MS = 100
@@ -52,13 +52,15 @@ class JobWait(DurableCall):
 
     async def _relayed(self, blocking: bool) -> str:
         """Return the execution of an outbox's row. Raises `RowPending` if no relay sends it."""
-        client = finding_client(self._id, self._task and self._task.app, blocking)
+        destination = for_stored_id(
+            self._id, self._task.app if self._task else None, blocking=blocking
+        )
         # No checkpoint can wait for a row, so the run keeps its slot meanwhile,
         # and the wait is bounded.
         for _ in range(_RELAY_CHECKS):
             with suppress(RowPending):
-                return str((await invoke(client, "wait", self._id, wait_ms=_CHECK_MS)).execution_id)
-        return str((await invoke(client, "execution", self._id)).execution_id)
+                return (await wait_for_job(destination, self._id, _CHECK_MS)).execution_id
+        return (await wait_for_job(destination, self._id, 0)).execution_id
 
     def poll(self) -> Fields:
         return {"awaited_id": self._id}
@@ -69,6 +71,6 @@ class JobWait(DurableCall):
         value, types = split_result(stored.value)
         try:
             # A bare id names no task, so there is no annotation to decode the result with.
-            return value if self._task is None else result_type_of(self._task)(value, types)
+            return value if self._task is None else self._task._result_type(value, types)
         except TypeError as error:
             raise self.mismatch(error) from None

@@ -5,23 +5,26 @@ The value may be a handle, or a list, tuple or dict with handles as its items.
 
 import functools
 from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import Any
 
 import msgspec
 
 from timeball.client.messages import JobCreated
-from timeball.client.outbox import destination
+from timeball.client.outbox.destination import for_id
+from timeball.client.outbox.interface import Destination
+from timeball.client.outbox.outbox import AppWithOutboxes
 from timeball.client.runtime.containers import DICT_TYPES, SEQUENCE_TYPES
 from timeball.client.runtime.lazy_imports import imported_module
 from timeball.client.runtime.script_names import SCRIPT_FIELD, module_here, script_field
+from timeball.client.tasks.base import AnyTask
 from timeball.client.tasks.definition import Task
-from timeball.client.tasks.results import SyncTaskJob, TaskJob
+from timeball.client.tasks.results import SyncTaskJob, TaskJob, task_of
 from timeball.client.workflows.workflow import SyncWorkflowRun, Workflow, WorkflowRun
 
 HANDLES = (TaskJob, SyncTaskJob, WorkflowRun, SyncWorkflowRun)
 _KEY = "$handle"
 
-_seen: dict[tuple[str, str], Task[..., Any]] = {}
+_seen: dict[tuple[str, str], AnyTask] = {}
 """The tasks whose handles this process has stored, by module and name. Some cannot be imported."""
 
 
@@ -43,14 +46,6 @@ def with_handles(value: Any, function: object) -> Any:
     """Reverse `without_handles`. `function` is the checkpoint's, which may be a task's method."""
     decode = functools.partial(_decode, getattr(function, "__self__", None))
     return decode(value) if _is_encoded(value) else _map(decode, value)
-
-
-def task_of(job: TaskJob[Any] | SyncTaskJob[Any]) -> Task[..., Any] | None:
-    """Return the task whose results a handle reads, if it knows one."""
-    # A handle does not record its task. Its reader is a method of that task, or a partial of one.
-    read = vars(job).get("read")
-    task = getattr(getattr(read, "func", read), "__self__", None)
-    return task if isinstance(task, Task) else None
 
 
 def _map(convert: Callable[[Any], Any], items: Any) -> Any:
@@ -76,39 +71,32 @@ def _encode(value: object) -> object:
     return stored | script_field(place[0])
 
 
-def _decode(owner: Any, value: Any) -> Any:
+def _decode(owner: object, value: Any) -> Any:
+    """A handle without an owner is still returned. Only reading its result fails."""
     if not _is_encoded(value):
         return value
     kind: Any = next(each for each in HANDLES if each.__name__ == value[_KEY])
-    is_async = kind in (TaskJob, WorkflowRun)
-    if "job" in value and not isinstance(owner, Task):
-        module, name = value["task"]
-        # `_seen` covers a task that is no attribute of a module.
-        home = imported_module(module_here(module, name, value.get(SCRIPT_FIELD)))
-        found = getattr(home, name, None)
-        owner = found if isinstance(found, Task) else _seen.get((module, name))
-    # A handle without an owner is still returned. Only reading its result fails.
-    read = _unknown_owner
-    if isinstance(owner, Task if "job" in value else Workflow):
-        read = getattr(owner, "aget_result" if is_async else "get_result")
+    blocking = kind in (SyncTaskJob, SyncWorkflowRun)
     if "workflow" in value:
+        workflow = owner if isinstance(owner, Workflow) else None
         workflow_id, status = value["workflow"]
-        client = _client(workflow_id, getattr(owner, "_app", None), is_async)
-        return kind(workflow_id, status, read, client)
+        app = workflow._app if workflow else None
+        return kind(workflow_id, status, workflow, _destination(workflow_id, app, blocking))
+    task = owner if isinstance(owner, Task) else _stored_task(value)
     created = msgspec.convert(value["job"], JobCreated)
-    client = _client(created.execution_id, getattr(owner, "app", None), is_async)
-    return kind.of(created, read, client)
+    app = task.app if task else None
+    return kind.of(created, task, _destination(created.execution_id, app, blocking))
 
 
-def _client(given: str, app: Any, is_async: bool) -> Any:
+def _stored_task(value: Any) -> AnyTask | None:
+    module, name = value["task"]
+    found = getattr(imported_module(module_here(module, name, value.get(SCRIPT_FIELD))), name, None)
+    # `_seen` covers a task that is no attribute of a module.
+    return found if isinstance(found, Task) else _seen.get((module, name))
+
+
+def _destination(given: str, app: AppWithOutboxes | None, blocking: bool) -> Destination | None:
     try:
-        return destination.reading_client(given, app, blocking=not is_async)
+        return for_id(given, app, blocking=blocking)
     except ValueError:  # it names a row of an outbox that the owner does not know
         return None
-
-
-def _unknown_owner(given_id: str, **_: object) -> NoReturn:
-    raise ValueError(
-        "this stored handle does not know its task or workflow: pass the enqueue method itself to "
-        f"checkpoint, or call get_result({given_id!r}) on the task or workflow"
-    )

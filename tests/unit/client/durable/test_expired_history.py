@@ -23,7 +23,6 @@ from timeball.client import (
     current_execution,
     task,
 )
-from timeball.client.api import facts
 from timeball.client.durable.base.read_log import ReadLog
 from timeball.testing import VirtualCluster
 
@@ -195,10 +194,6 @@ async def test_each_call_survives_a_wait_that_outlasts_the_history_and_the_keys(
         "rejected duplicate",
         "reused key",
     }
-
-
-def test_the_table_has_every_method_that_a_handle_calls():
-    assert {name for name, each in facts.FACTS.items() if each.of_handle} <= CALLS.keys()
 
 
 @pytest.mark.parametrize("has_log", [True, False], ids=["today", "suspended by 0.20.0"])

@@ -167,9 +167,6 @@ def test_call_with_a_key_does_not_claim_to_have_created_a_job(shop):
         assert (plain.status, flow.enqueue().status) == ("created", "created")
     for handle in (job, of_batch, run):
         assert (handle.status, json.dumps(handle.status)) == ("pending", '"pending"')
-        assert handle.status != "refused"
-        with pytest.raises(NotFound, match="cannot tell yet"):
-            _ = handle.status == "duplicate"
     assert msgspec.json.decode(msgspec.json.encode(job), type=JobCreated).execution_id == job.id
     assert shop.outbox.created(job.id).status == "duplicate"
 

@@ -2,10 +2,12 @@
 
 import gc
 import sys
+import traceback
 from types import SimpleNamespace
 
-from timeball.client import Workflow, current_execution, task
+from timeball.client import App, SyncClient, Workflow, current_execution, task
 from timeball.client.hooks import enqueue
+from timeball.client.messages import JobCreated
 from timeball.client.testing import ImmediateCluster
 
 
@@ -49,3 +51,25 @@ def test_jobs_without_hooks_or_headers_are_not_prepared(monkeypatch):
     with ImmediateCluster() as cluster:
         parent.enqueue()
         assert len(cluster.enqueued(child)) == 3
+
+
+def test_job_with_a_hook_and_a_middleware_reaches_its_client_through_few_frames():
+    seen = []
+
+    async def middleware(job, call_next):
+        seen.append(job.payload.headers["by"])
+        return await call_next(job)
+
+    class Tracing(SyncClient):
+        def create(self, **_):
+            seen.extend(frame.name for frame in traceback.extract_stack())
+            return JobCreated("created", "7", "7-1")
+
+    send = App("shop", create_middleware=[middleware]).task(lambda: None)
+    send.before_enqueue(lambda job: job.headers.update(by="hook"))
+    with Tracing("http://127.0.0.1:9") as client:
+        assert send.submit(client).id == "7-1"
+    between = seen[seen.index("submit") + 1 : -1]
+    assert seen[0] == "hook"
+    assert "middleware" in between
+    assert len(between) <= 8, between
