@@ -320,7 +320,7 @@ RULES = (
         "cluster/dispatch/claims/ready.py::ReadyWork._add",
         "turn = self.clock.end()",
         "pass",
-        ["test_tenants_keep_their_turns"],
+        ["test_started_work_gives_its_tenant_no_further_turn"],
     ),
     Mutant(
         "endless-loop-keeps-its-backlog-waiting",
