@@ -119,7 +119,7 @@ def snooze_if_told_to_wait(error: BaseException, job: ExecutionContext) -> BaseE
     if (
         (delay_ms := requested_delay_ms(error))
         and job.max_attempts > 1  # the function may have done some of the job's work
-        and job.delivery.due_ms - job.delivery.nominal_ms < _MAX_THROTTLED_MS
+        and job.delivery.postponed_ms < _MAX_THROTTLED_MS
         and all(map(service_errors.is_throttled, leaves(error)))
         # `RetryLater` is the task's own request, which is documented to use an attempt.
         and not (is_only(error, RetryLater) or is_never_retried(error, job))

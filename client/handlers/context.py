@@ -642,7 +642,7 @@ class ExecutionContext(DurableMethods, _WorkerSide):
     def scheduled_at(self) -> datetime:
         """The scheduled time of this execution, in UTC; the same on every attempt.
 
-        In a workflow that a run of a schedule started, each step gets the time of that run.
+        The children, steps, reruns and continuations of a schedule's run get the time of that run.
         """
         run_ms = self.delivery.scheduled_ms
         return _utc(self.nominal_ms if run_ms is None else run_ms)
@@ -654,7 +654,7 @@ class ExecutionContext(DurableMethods, _WorkerSide):
         It is fixed when this run begins, so it is the same on every attempt and after a replay.
         A run that covers the period from it to `scheduled_at` leaves no gap after a run that was
         skipped, was missed or has failed. It is None before the first success, and for a job that
-        is no run of a schedule.
+        has no time from a schedule.
         """
         previous_ms = self.delivery.previous_success_ms
         return None if previous_ms is None else _utc(previous_ms)

@@ -10,7 +10,16 @@ from types import SimpleNamespace
 import pytest
 
 from support.tasks import batches
-from timeball.client import App, NonRetryable, Retry, RetryLater, Snooze, Worker
+from timeball.client import (
+    App,
+    Cron,
+    NonRetryable,
+    Retry,
+    RetryLater,
+    Snooze,
+    Worker,
+    current_execution,
+)
 from timeball.client.testing import RecordingCluster, VirtualCluster
 
 SECOND = timedelta(seconds=1)
@@ -181,6 +190,20 @@ def test_inline_429_snoozes_without_the_failure_hook(size, is_raised):
         jobs = store.enqueue_many([(1,)] * size)
         cluster.run_due()
         assert ({job.state() for job in jobs}, failures) == ({"suspended"}, [])
+
+
+async def test_the_twelve_hours_of_a_child_do_not_begin_at_the_time_of_its_run():
+    service = Service(1, lambda _, call: http_error(429, 60) if call < 4 else None, retry=TWICE)
+
+    @service.app.task
+    async def nightly() -> None:
+        await current_execution().sleep("late", timedelta(hours=13))
+        await current_execution().call("store", service.task.step(*service.items[0]))
+
+    with RecordingCluster(service.app) as cluster:
+        await nightly.aput_schedule("nightly", Cron("@hourly", max_runs=1))
+        await cluster.aadvance(hours=15)
+    assert service.stored == [0]
 
 
 async def test_endless_429_uses_attempts_after_twelve_hours():

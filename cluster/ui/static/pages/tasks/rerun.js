@@ -107,7 +107,7 @@ export async function rerunDialog(job, id) {
         This submits a new job to queue ${queue}, with the same options and headers.
         ${idempotency_key && " It has no idempotency key."}
         ${debounce && " It is not debounced."}
-        ${timetable && " It runs once, outside the schedule and its overlap policy."}
+        ${timetable && " It runs once, for the time of this run, outside the schedule and its overlap policy."}
       </p>
       ${fields}`,
   );
