@@ -21,6 +21,7 @@ from timeball.client.messages import ParentResult, ResultTypes, split_result
 from timeball.client.tasks.arguments import InvalidArguments, Parameters, TypeHint
 from timeball.client.tasks.envelope import Envelope
 from timeball.client.tasks.result_type import ResultType
+from timeball.client.values.non_finite import as_floats
 from timeball.client.values.unchecked import UNCHECKED
 from timeball.client.values.utc_offsets import with_offsets
 from timeball.client.values.value_types import ANY, ValueType, decode_result, decodes_alike
@@ -146,11 +147,12 @@ class _Argument:
             if types := parent.result_types:
                 if types.altered:
                     self._actual_type(parent, types)
+                result, types = as_floats(parent.result, types)
                 at: TypeHint = [self._name, index] if self._is_list else [self._name]
                 # A result's hints start at the result, so their paths need this argument's name.
                 hints += [[*hint[:1], *at, *hint[2:]] for hint in types.hints]
                 hints += zone_hints(types.zones, *at)
-                results[index] = with_offsets(parent.result, types.utc_offsets)
+                results[index] = with_offsets(result, types.utc_offsets)
         return results if self._is_list else results[0], hints
 
     def as_submitted(self, runs: list[_Run]) -> tuple[Any, list[TypeHint]]:

@@ -1,5 +1,6 @@
 """Decides whether a single value has arrived equal, also if its class cannot say so with `==`."""
 
+import math
 from collections.abc import Callable
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -27,7 +28,7 @@ def own_verdict(sent: Any, decoded: Any) -> bool | None:
 def is_equal(sent: Any, decoded: Any, have_equal_parts: Callable[[Any, Any], bool]) -> bool:
     """An object without a verdict of its own is compared by its attributes, with that function."""
     if type(sent) in _COMPARABLE and type(decoded) in _COMPARABLE:
-        return bool(sent == decoded)
+        return bool(sent == decoded) or (_is_nan(sent) and _is_nan(decoded))
     if isinstance(sent, datetime) and isinstance(decoded, datetime):
         # Not ==, which is false across zones during the hour that daylight saving time repeats.
         if sent.utcoffset() is None or decoded.utcoffset() is None:
@@ -36,6 +37,8 @@ def is_equal(sent: Any, decoded: Any, have_equal_parts: Callable[[Any, Any], boo
     # `==` takes 1.0 for 1.00, is false for NaN, and raises for a signalling NaN.
     if isinstance(sent, Decimal):
         return isinstance(decoded, Decimal) and sent.compare_total(decoded) == 0
+    if _is_nan(sent):  # a subclass, such as numpy's
+        return _is_nan(decoded)
     if (verdict := own_verdict(sent, decoded)) is not None:
         return verdict
     if numpy_values.is_scalar_class(type(decoded)):
@@ -51,6 +54,10 @@ def is_equal(sent: Any, decoded: Any, have_equal_parts: Callable[[Any, Any], boo
     if sent is decoded or state is None:
         return sent is decoded
     return have_equal_parts(state, object.__getstate__(decoded))
+
+
+def _is_nan(value: Any) -> bool:
+    return isinstance(value, float) and math.isnan(value)
 
 
 def is_cache(kind: type, name: str) -> bool:

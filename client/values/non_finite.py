@@ -23,6 +23,8 @@ _ENCODED = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 
 def as_texts(stored: Any) -> Any:
     """Replace them in a plain value, which may have its types. One without any is returned."""
+    if not has_any(stored):
+        return stored
     numbers = itertools.count()
     real_strings: list[str] = []
 
@@ -36,8 +38,6 @@ def as_texts(stored: Any) -> Any:
 
     value, types = split_result(stored)
     value = rewrite(value, replace)
-    if next(numbers) == len(real_strings):
-        return stored
     types = types or ResultTypes()
     hints = [[_HINT + ",".join(real_strings), "result"], *types.hints]
     types = msgspec.structs.replace(types, hints=hints)
@@ -63,6 +63,13 @@ def as_floats(stored: Any, types: ResultTypes) -> tuple[Any, ResultTypes]:
         return float(part) if _is_text(part) and str(next(numbers)) not in real_strings else INSIDE
 
     return rewrite(stored, restore), msgspec.structs.replace(types, hints=types.hints[1:])
+
+
+def has_any(plain: Any) -> bool:
+    """Return whether a plain value holds one."""
+    if type(plain) is dict or type(plain) is list:
+        return any(map(has_any, plain.values() if type(plain) is dict else plain))
+    return type(plain) is float and not math.isfinite(plain)
 
 
 def _is_text(part: Any) -> bool:

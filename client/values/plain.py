@@ -36,7 +36,7 @@ from timeball.client.runtime.containers import (
     SEQUENCE_TYPES,
     SET_TYPES,
 )
-from timeball.client.values import codecs, numpy_values, pydantic_models, surrogates
+from timeball.client.values import codecs, non_finite, numpy_values, pydantic_models, surrogates
 from timeball.client.values.annotations import attributes_of, field_names
 from timeball.client.values.codecs import Codec
 from timeball.client.values.equality import is_cache, is_equal, own_verdict
@@ -140,7 +140,7 @@ def _encode_with(codec: Codec, value: Any) -> Any:
     if isinstance(encoded, codec.cls) and type(encoded) is type(value):
         raise Altered(f"{what} must encode it as another type, such as a dict, a string or bytes")
     try:
-        plain = to_plain(encoded)[0]
+        plain = to_plain(encoded, any_float=True)[0]  # the whole value is checked later
         hints = find_hints("result", encoded, plain, {})
     except Altered as altered:
         raise Altered(f"{what} must encode it as built-in types: {altered.detail}") from None
@@ -220,8 +220,11 @@ def pack(builtins: Any) -> bytes:
         return _pack(surrogates.replaced(builtins))
 
 
-def to_plain(value: Any) -> tuple[Any, bytes]:
-    """Return a value as a worker will find it in a payload, and its encoding. Raises `Altered`."""
+def to_plain(value: Any, *, any_float: bool = False) -> tuple[Any, bytes]:
+    """Return a value as a worker will find it in a payload, and its encoding. Raises `Altered`.
+
+    With `any_float`, NaN and the infinities are left to the caller; see `non_finite`.
+    """
     try:
         # Base64 would copy large bytes, and make them a third larger than their limit allows.
         is_large = type(value) is bytes and len(value) > SMALL_VALUE_BYTES
@@ -229,16 +232,16 @@ def to_plain(value: Any) -> tuple[Any, bytes]:
             return value, _pack(value)
         packed = pack(to_builtins(value))
         plain = msgspec.msgpack.decode(packed)
-        _check_storable(plain, 1)
+        _check_storable(plain, 1, any_float)
     except RecursionError:
         detail = f"the value contains itself, or is nested more than {MAX_DEPTH} deep"
         raise Altered(detail) from None
     except (TypeError, ValueError, OverflowError) as error:
-        raise _located(value, error) from None
+        raise _located(value, error, any_float) from None
     return plain, packed
 
 
-def _located(value: Any, error: Exception) -> Altered:
+def _located(value: Any, error: Exception, any_float: bool) -> Altered:
     """Return the error of the innermost part that cannot be encoded. msgspec names none."""
 
     def check(part: Any, _: Any) -> Any:
@@ -246,7 +249,7 @@ def _located(value: Any, error: Exception) -> Altered:
         if (is_nested or attributes_of(type(part))) and codecs.find(type(part)) is None:
             return INSIDE
         try:
-            _check_storable(msgspec.msgpack.decode(pack(to_builtins(part))), 1)
+            _check_storable(msgspec.msgpack.decode(pack(to_builtins(part))), 1, any_float)
         except (TypeError, ValueError, OverflowError) as inner:
             raise _explained(inner) from None
         return part
@@ -372,18 +375,18 @@ def copy_plain(plain: Any) -> Any:
     return list(map(copy_plain, plain)) if type(plain) is list else plain
 
 
-def _check_storable(plain: Any, depth: int) -> None:
+def _check_storable(plain: Any, depth: int, any_float: bool) -> None:
     """Refuse here, by argument, what a node would refuse for the whole payload."""
     kind = type(plain)
     if kind is float:
-        if not math.isfinite(plain):
+        if not (any_float or math.isfinite(plain)):
             raise Altered(f"{plain} cannot be stored; send None or a string instead")
     elif kind is dict or kind is list:
         if depth > MAX_DEPTH:
             raise RecursionError  # `to_plain` gives it the same text as a value with a cycle
         for inner in plain.values() if kind is dict else plain:
             if type(inner) not in _EXACT:
-                _check_storable(inner, depth + 1)
+                _check_storable(inner, depth + 1, any_float)
 
 
 def _compare(
@@ -545,9 +548,12 @@ def _is_restored(codec: Codec, sent: Any, decoded: Any) -> bool:
         return numpy_values.are_equal(sent, decoded)
     if type(sent) is not type(decoded):
         return False
-    if (verdict := own_verdict(sent, decoded)) is not None:
-        return verdict
-    return bool(_encode_with(codec, sent) == _encode_with(codec, decoded))
+    if verdict := own_verdict(sent, decoded):
+        return True
+    encoded = _encode_with(codec, sent)
+    if non_finite.has_any(encoded):  # NaN equals nothing, so only bytes can be compared
+        return pack(encoded) == pack(_encode_with(codec, decoded))
+    return verdict is None and bool(encoded == _encode_with(codec, decoded))
 
 
 def _compare_scalar(

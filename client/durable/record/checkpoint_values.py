@@ -21,6 +21,7 @@ from timeball.client.messages.internal_records import HANDLES_KEY
 from timeball.client.runtime.signatures import signature_of
 from timeball.client.tasks.definition import Task
 from timeball.client.values.annotations import members, resolve
+from timeball.client.values.non_finite import as_texts
 from timeball.client.values.plain import to_builtins
 from timeball.client.values.rewriting import Altered
 from timeball.client.values.simple import is_storable
@@ -105,7 +106,7 @@ def encode_value(kind: ValueType, value: Any) -> Any:
     if type(value) in kind.simple_types and is_storable(value):
         return value
     try:
-        plain = kind.encode(value, "value")
+        plain = kind.encode(value, "value", any_float=True)
     except Altered as altered:
         raise ValueError(f"{altered.within('value').field}: {altered.detail}") from None
     except InvalidRequest as error:
@@ -118,8 +119,8 @@ def encode_value(kind: ValueType, value: Any) -> Any:
     # handles or for a wrapped value.
     is_marked = isinstance(plain, dict) and (RAISED_KEY in plain or HANDLES_KEY in plain)
     if types == ResultTypes() and split_result(plain)[1] is None and not is_marked:
-        return plain
-    return {TYPES_KEY: to_builtins(types), "value": plain}
+        return as_texts(plain)
+    return as_texts({TYPES_KEY: to_builtins(types), "value": plain})
 
 
 def is_raised(stored: Any) -> bool:
