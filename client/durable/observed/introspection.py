@@ -14,6 +14,8 @@ tell, and that answer is the safe one: a run stays in its worker longer, or it g
     calling_line         Which line has made a call?
 
 A future that a done callback holds is a *join*, as in `gather`, `shield` and any task group.
+asyncio's call graph cannot find these: it has a task group's owner wait for the members from their
+start, even while it reads a socket.
 """
 
 import asyncio
