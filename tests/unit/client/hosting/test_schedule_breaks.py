@@ -237,12 +237,8 @@ async def test_buffer_all_is_shown_as_it_is(deliver, schedule):
             {"schedule": Every(interval_ms=86_400_000), "exact_schedule": Every(months=1)},
             Every(months=1),
         ),
-        (
-            {"schedule": Cron("@daily", overlap="buffer_one"), "exact_overlap": "buffer_all"},
-            Cron("@daily", overlap="buffer_all", catch_up="one"),
-        ),
     ],
-    ids=["exact", "nearest interval", "nearest overlap from 0.24"],
+    ids=["exact", "nearest interval from 0.25"],
 )
 def test_client_reads_the_exact_schedule_from_each_form_of_a_response(fields, expected):
     body = msgspec.json.encode({"fires": [], "exhausted": False, **fields})

@@ -68,11 +68,9 @@ const TYPES = {
 };
 const UNITS = { days: "days", weeks: "weeks", months: "months" };
 
-/** @param {{schedule: unknown, exact_schedule?: Api.Interval, exact_overlap?: string}} view */
+/** @param {{schedule: unknown, exact_schedule?: Api.Interval}} view */
 export function scheduleOf(view) {
-  const schedule = /** @type {Timetable} */ (view.exact_schedule ?? view.schedule);
-  const overlap = /** @type {Api.Overlap} */ (view.exact_overlap ?? schedule.overlap);
-  return { ...schedule, overlap };
+  return /** @type {Timetable} */ (view.exact_schedule ?? view.schedule);
 }
 
 /**

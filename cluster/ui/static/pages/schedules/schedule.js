@@ -64,7 +64,9 @@ export function SchedulePage({ id, query }) {
 
 /** @param {Api.JobView} job */
 function canBackfill(job) {
-  return job.state === "active" && can("submit", job.queue) && !job.exact_schedule?.after_end;
+  const schedule = scheduleOf(job);
+  const afterEnd = schedule.type === "interval" && schedule.after_end;
+  return job.state === "active" && can("submit", job.queue) && !afterEnd;
 }
 
 /** @param {Api.JobView} job */
@@ -145,7 +147,8 @@ function pastTable(job, past, zone) {
       title: zone ? `Time in ${zone}` : "Time",
       cell: ({ execution_id: id, last_at, first_at, count: times }) => [
         id ? link("executions", id, dateTimeIn(last_at, zone)) : dateTimeIn(last_at, zone),
-        times > 1 && html`<small>${plural(times, "time")} since ${dateTimeIn(first_at, zone)}</small>`,
+        times > 1 &&
+          html`<small>${plural(times, "time")} since ${dateTimeIn(first_at, zone)}</small>`,
       ],
     },
     { title: "Outcome", cell: (one) => badge(stateOf(one)) },

@@ -18,7 +18,6 @@ export function seenJob(job, dialog) {
   const pause = timetable?.paused;
   const facts = factsOf({
     ...(job.exact_schedule ?? job.schedule),
-    ...(job.exact_overlap && { overlap: job.exact_overlap }),
     arguments: maskedArguments(job.payload),
     priority,
     timeout_ms,

@@ -404,13 +404,12 @@ async def test_repeated_create_gets_the_first_response_after_its_schedule_has_en
 MONTHLY = {"type": "interval", "months": 1, "immediately": True}
 
 
-async def test_interval_is_shown_exactly_beside_the_form_that_older_clients_read(api) -> None:
+async def test_interval_is_shown_exactly(api) -> None:
     job = await api.create(MONTHLY)
-    nearest = {"type": "every", "interval_ms": 30 * DAY_MS, "anchor": "2025-11-30T05:20:00.000Z"}
     for path in (f"/v1/jobs/{job}", f"/v1/jobs/{job}/explain"):
         body = (await api.request("GET", path)).body
-        assert body["schedule"] == nearest | DEFAULTS
-        assert body["exact_schedule"].items() >= MONTHLY.items()
+        assert body["schedule"].items() >= MONTHLY.items()
+        assert "exact_schedule" not in body
 
 
 async def test_option_of_an_interval_on_a_plain_one_is_refused(api) -> None:
