@@ -2,7 +2,7 @@
 
 A bulk action or an erase cannot reach such rows, so it says how many it may have missed. Each
 active relay reports every second, and a count waits for reports that are newer than its request.
-The last report of a relay that has stopped stays, because so do its rows.
+The last report of a stopped relay counts until another serves its outbox, because its rows stay.
 """
 
 import asyncio
@@ -72,8 +72,9 @@ class OutboxReports:
         if wanted.job is not None or wanted.label or wanted.worker or wanted.error_type:
             return
         now_s = self._now_s(self._term)
+        served = {x.outbox for x, time_s in self._latest.values() if now_s < time_s + _SILENCE_S}
         for report, time_s in self._latest.values():
-            if now_s - time_s <= _KEEP_S:
+            if now_s < time_s + (_SILENCE_S if report.outbox in served else _KEEP_S):
                 yield from ((report.outbox, x) for x in report.unsent if _may_match(x, wanted))
 
     def _now_s(self, term: int) -> float:

@@ -271,10 +271,10 @@ class BulkAdministrator(Administrator):
         while action.state == "running":
             action = await self._read(f"/v1/bulk/{action.bulk_id}", messages.BulkAction)
         left = Counter({one.reason: one.count for one in action.left_alone})
-        # It counts the outbox's rows that may match (guides/outbox.md). Relays report a row's
-        # queue, but not its tags, and no row is a dead letter.
-        may_match = self._relays is not None and wanted.queue is None and kind != "retry"
-        rows = min(left["in_outbox"], self._relays.rows if may_match else 0)
+        # It counts the outbox's rows that may match, as each relay last reported them
+        # (guides/outbox.md). A report has queues but no tags, and no row is a dead letter.
+        relays = self._relays if wanted.queue is None and kind != "retry" else None
+        rows = min(left["in_outbox"], relays.rows * relays.started if relays else 0)
         self.around.history.counts["outbox rows in bulk actions"] += rows
         # A full queue takes no further job (reference/memory.md).
         may_be_full = self.around.limits.refuses and kind in ("move", "retry")

@@ -78,6 +78,8 @@ class Relays:
         self._table.create()
         self.rows = 0
         """How many were committed. The number of a row is its job's payload."""
+        self.started = 0
+        """How many relays have started."""
         self._keep_ms = rng.choice([2_000, 3_600_000])
         self._pending: set[int] = set()
         """The rows that were still pending in the end."""
@@ -144,6 +146,7 @@ class Relays:
 
     def _start(self, place: int) -> None:
         if not self.ended.is_set():
+            self.started += 1
             self._hosts[place] = process = Process(self._around.loop, f"{self.name}-{place}")
             process.start(self._host(place, process))
 

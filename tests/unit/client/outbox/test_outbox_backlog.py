@@ -1,5 +1,6 @@
 """The rows that wait in an outbox: tenants take turns, and a cancel or an erase counts them."""
 
+import asyncio
 import random
 from itertools import combinations
 
@@ -13,6 +14,7 @@ from timeball.client.messages import JobPut, OfTask, ScheduleChange
 from timeball.client.outbox import backlog, sender, table
 from timeball.client.outbox.backlog import Backlog
 from timeball.client.outbox.validation import schedule_row
+from timeball.cluster.services.outbox_reports import OutboxReports
 
 
 @pytest.fixture(autouse=True)
@@ -119,6 +121,17 @@ def test_report_of_a_stopped_relay_stays_until_another_of_its_outbox_reports(sho
     assert cancel(shop, queue="mail") == (10, 6)
     report(shop, "third")
     assert cancel(shop, queue="mail") == (0, 0)
+
+
+def test_rows_are_counted_once_after_another_relay_has_taken_over(shop, monkeypatch):
+    # No relay runs here, so the wait would last until the second counts as stopped too.
+    monkeypatch.setattr(OutboxReports, "wait_for_news", lambda *_, **__: asyncio.sleep(0))
+    commit(shop, 10)
+    report(shop)
+    shop.cluster.advance(seconds=4)
+    report(shop, "second")
+    shop.cluster.advance(seconds=2)
+    assert cancel(shop, queue="mail") == (8, 2)
 
 
 def test_erase_names_a_tenants_rows_until_they_are_discarded(shop, tmp_path):
