@@ -176,11 +176,14 @@ def check_early(run: Run, finding: Finding) -> None:
                 f" {floor_ms * 1000 - at_us} us before {floor_ms} ms",
             )
     for view in run.final.executions:
+        # A backfill's repeat is for an earlier time than the one in its id.
+        time = view.scheduled_at if view.origin == "backfill" else None
+        time = time or view.nominal_at
         for attempt in view.attempts:
-            if instant_ms(attempt.claimed_at) < instant_ms(view.nominal_at):
+            if instant_ms(attempt.claimed_at) < instant_ms(time):
                 finding.violated(
                     view.execution_id,
-                    f"claimed at {attempt.claimed_at}, nominal time {view.nominal_at}",
+                    f"claimed at {attempt.claimed_at}, nominal time {time}",
                 )
 
 
@@ -324,7 +327,10 @@ def check_duplicate_occurrences(run: Run, finding: Finding) -> None:
         listed.add(view.execution_id)
         by_identity[view.job_id, instant_ms(view.nominal_at)].add(view.execution_id)
     for delivery in run.of(Delivered):
-        by_identity[delivery.job_id, delivery.nominal_ms].add(delivery.execution_id)
+        # A backfill's repeat is delivered with the time that it runs again.
+        known = run.executions.get(delivery.execution_id)
+        if known is None or known.origin != "backfill":
+            by_identity[delivery.job_id, delivery.nominal_ms].add(delivery.execution_id)
     nominals: dict[str, list[int]] = defaultdict(list)
     for (job_id, nominal_ms), executions in by_identity.items():
         nominals[job_id].append(nominal_ms)

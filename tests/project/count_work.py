@@ -105,6 +105,25 @@ async def cancelled_backfill(session, count, _node):
     await session.request("POST", f"{path}/cancel")
 
 
+def long_backfill(**options):
+    """The same 150 backfilled runs and 5 scheduled ones, while `count` backfilled runs wait."""
+
+    async def workload(session, count, _node):
+        with not_counted():
+            schedule = {"type": "every", "interval_ms": 1_000, "anchor": 1_000, "overlap": "skip"}
+            job = await session.request("POST", "/v1/jobs", {"queue": QUEUE, "schedule": schedule})
+            for done in range(0, count, 1_000):
+                start_ms = START_MS - (count - done) * 1_000
+                span = {"start": start_ms, "until": min(start_ms + 999_999, START_MS - 1)}
+                await session.request("POST", f"/v1/jobs/{job['job_id']}/backfill", span | options)
+            await asyncio.sleep(0.1)
+        for _ in range(155):
+            await session.complete(await session.claim())
+            await asyncio.sleep(0.03)
+
+    return workload
+
+
 def without_node(workload):
     return lambda session, count, _node: workload(session, count)
 
@@ -119,6 +138,8 @@ WORKLOADS = {
     "held-back-keys": held_back_keys,
     "one-worker-for-all-sets": one_worker_for_all_sets,
     "cancelled-backfill": cancelled_backfill,
+    "long-backfill": long_backfill(),
+    "long-backfill-at-once": long_backfill(at_once=3),
 }
 
 

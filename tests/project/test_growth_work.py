@@ -32,3 +32,8 @@ def test_work_per_loop_iteration_does_not_grow_with_queues_or_keys():
     workloads = ("scrape", "list", "digest", "take-over", "due-together", "held-back-keys")
     work = count_work("1000,2500", *workloads)
     assert not grew_more_than(1.3, work, "longest_iteration")
+
+
+def test_work_of_a_run_does_not_grow_with_the_backfilled_runs_that_wait():
+    work = count_work("300,3000", "long-backfill", "long-backfill-at-once")
+    assert not grew_more_than(1.1, work, "total")

@@ -68,6 +68,11 @@ def test_seeded_edits_follow_the_model(first):
         tell(edit_story(seed))
 
 
+@pytest.mark.parametrize("seed", range(5))
+def test_backfills_follow_the_model_under_each_overlap_policy(seed):
+    tell_backfills(backfill_story(seed))
+
+
 @pytest.mark.parametrize("first", range(0, int(os.environ.get("STORIES", "25")), 25))
 def test_seeded_backfills_follow_the_model(first):
     for seed in range(first, first + 25):

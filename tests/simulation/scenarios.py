@@ -346,10 +346,7 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
         timetables(rate=1.0, overlap="allow", pause_on_failure=True),
         {"failure"},
     ),
-    "backfill-is-superseded": (
-        timetables("backfill", rate=0.8, overlap="cancel_running"),
-        {"backfill"},
-    ),
+    "backfill-exceeds-at-once": (timetables("backfill", overlap="allow"), {"overlap"}),
     "running-gets-the-new-definition": (
         timetables("update", rate=0.8, overlap="allow"),
         {"payload"},

@@ -7,7 +7,8 @@ that have no execution in memory. A time that has had several runs shows the lat
 import heapq
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain
+from contextlib import suppress
+from itertools import chain, pairwise
 from operator import itemgetter
 
 from msgspec.structs import replace
@@ -16,9 +17,11 @@ from timeball.client import messages
 from timeball.cluster.api.views.durable import Caller, waits_of
 from timeball.cluster.api.views.schedules import begins_with_planned, times_to_skip, upcoming
 from timeball.cluster.schedule.coming_runs import later_runs
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.explain import Fire, explain_fires, explain_from
+from timeball.cluster.schedule.timetable import count_between, is_simple, last_times, walk
 from timeball.cluster.state.model.attempts import UNCOUNTED
-from timeball.cluster.state.model.latest_runs import LatestRun, history_entry, latest_run
+from timeball.cluster.state.model.latest_runs import LatestRun, latest_run
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
@@ -27,10 +30,12 @@ from timeball.cluster.state.model.records import (
     OutcomeKind,
     Recurrence,
 )
-from timeball.cluster.state.model.run_facts import origin_of, time_of
+from timeball.cluster.state.model.run_facts import is_backfilled, origin_of, time_of
+from timeball.cluster.state.model.schedule_history import planner_of
 from timeball.cluster.state.model.timetables import outcome_of, owed_immediate_ms
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS
+from timeball.cluster.state.schema.definitions import Timetable
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 from timeball.cluster.wire.ids import (
     EXECUTION_STATE_NAMES,
@@ -42,6 +47,8 @@ from timeball.cluster.wire.ids import (
 from timeball.cluster.wire.timestamps import render_timestamp
 
 _FATE_NAMES = api_names(OutcomeKind, messages.FateName)
+_MAX_WALKED = 10_000
+"""The most times that are counted one by one in a period."""
 _DEAD = (OutcomeKind.FIRED, "dead")
 _REQUESTED: dict[Origin, messages.FateName] = {
     Origin.TRIGGER: "triggered",
@@ -69,7 +76,14 @@ def history_views(
     end_ms = MAX_TIME_MS + 1 if before_ms is None else before_ms
     assert job.recurrence is not None
     runs = latest_by_time(job, chain(archived, executions))
-    uncovered = _not_covered(job.recurrence, executions, archived, runs, end_ms=end_ms)
+    history = job.recurrence.history
+    if job.recurrence.backfills is not None:
+        times = sorted(x for x, run in runs.items() if _is_backfill(run))
+        # Each of these times has a row, so the earlier ones cannot change what is shown.
+        end = bisect_left(times, end_ms)
+        with suppress(TimetableError):  # the job is parked, and its entries stay whole
+            history = _without(job.recurrence, times[max(end - limit, 0) : end + 1])
+    uncovered = _not_covered(history, executions, archived, end_ms)
     past: Iterable[tuple[int, OccurrenceOutcome | ShownRun]] = chain(
         uncovered, (item for item in runs.items() if item[0] < end_ms)
     )
@@ -115,11 +129,47 @@ def run_view(
     )
 
 
+def _is_backfill(run: ShownRun) -> bool:
+    return isinstance(run, LatestRun) or is_backfilled(run)
+
+
+def _without(recurrence: Recurrence, times: list[int]) -> list[OccurrenceOutcome]:
+    """Return the history, with its entries split at the sorted times that a backfill has run."""
+    history: list[OccurrenceOutcome] = []
+    for entry in recurrence.history:
+        within = times[bisect_left(times, entry.first_ms) : bisect_right(times, entry.last_ms)]
+        # Without the timetable of then, the times within an entry are not known.
+        timetable = planner_of(recurrence, entry)
+        if timetable is None:
+            history += [] if within and entry.count == 1 else [entry]
+            continue
+        cuts = [time_ms for time_ms in within if walk(timetable, time_ms - 1, time_ms, 1)]
+        if not cuts:
+            history.append(entry)
+            continue
+        for after_ms, before_ms in pairwise([entry.first_ms - 1, *cuts, entry.last_ms + 1]):
+            history += _part_of(entry, timetable, after_ms, before_ms - 1)
+    return history
+
+
+def _part_of(
+    entry: OccurrenceOutcome, timetable: Timetable, after_ms: int, to_ms: int
+) -> Iterator[OccurrenceOutcome]:
+    """Yield the part of an entry in a period, unless that has no time."""
+    times = walk(timetable, after_ms, to_ms, 1 if is_simple(timetable) else _MAX_WALKED)
+    if after_ms < entry.first_ms <= to_ms and entry.first_ms not in times[:1]:
+        # No rule names the time of an immediate run.
+        yield replace(entry, last_ms=entry.first_ms, count=1)
+    if times:
+        count = count_between(timetable, after_ms, to_ms) if is_simple(timetable) else len(times)
+        (last_ms,) = last_times(timetable, after_ms, to_ms, 1)
+        yield replace(entry, first_ms=times[0], last_ms=last_ms, count=count)
+
+
 def _not_covered(
-    recurrence: Recurrence,
+    history: Sequence[OccurrenceOutcome],
     executions: Sequence[Execution],
     archived: Sequence[Execution],
-    runs: dict[int, ShownRun],
     end_ms: int,
 ) -> Iterator[tuple[int, OccurrenceOutcome]]:
     """Yield the entries before `end_ms`, less the times that an execution shows, with a sort key.
@@ -127,14 +177,7 @@ def _not_covered(
     An execution that leaves memory is merged into the history. One that was then replayed is in an
     entry as dead, and also in memory or in a later entry.
     """
-    history = recurrence.history
     shown: dict[tuple[int, str], list[int]] = {}
-    if recurrence.backfills is not None:
-        kept = chain(executions, archived)
-        own = {one.nominal_ms for one in kept if origin_of(one) is not Origin.BACKFILL}
-        for time_ms in runs.keys() - own:  # the times at which a backfill has replaced an outcome
-            if (entry := history_entry(recurrence, time_ms)) is not None:
-                shown.setdefault((entry.kind, entry.reason), []).append(time_ms)
     for execution in archived:
         if origin_of(execution) is Origin.TIMETABLE and execution.state in TERMINAL:
             outcome = outcome_of(execution)

@@ -56,13 +56,16 @@ def active_run(recurrence: Recurrence, time_ms: int) -> Execution | None:
 
 def history_entry(recurrence: Recurrence, time_ms: int) -> OccurrenceOutcome | None:
     """Return the latest entry that certainly has a time of the present timetable."""
-    for entry in reversed(recurrence.history):
-        if time_ms in (entry.first_ms, entry.last_ms):
+    for entry in reversed(recurrence.history):  # a replayed run has several
+        if _has_time(recurrence, entry, time_ms):
             return entry
-        if entry.first_ms < time_ms < entry.last_ms:
-            # The state evaluates no timetable, so it trusts only an entry with the same times.
-            then = planner_of(recurrence, entry)
-            now = recurrence.timetable
-            if then is not None and (then.rules, then.exclusions) == (now.rules, now.exclusions):
-                return entry
     return None
+
+
+def _has_time(recurrence: Recurrence, entry: OccurrenceOutcome, time_ms: int) -> bool:
+    if not entry.first_ms < time_ms < entry.last_ms:
+        return time_ms in (entry.first_ms, entry.last_ms)
+    # The state evaluates no timetable, so it trusts only an entry with the same times.
+    then = planner_of(recurrence, entry)
+    now = recurrence.timetable
+    return then is not None and (then.rules, then.exclusions) == (now.rules, now.exclusions)

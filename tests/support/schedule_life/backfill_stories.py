@@ -76,8 +76,10 @@ class Telling:
         """Each backfilled time has one row, with the end of its latest run."""
         past = (await self.client.explain_job(self.driver.job_id, limit=1_000)).past
         times = self.model.backfilled - {run.time for run in self.model.line}
-        rows = [(datetime.fromisoformat(x.first_at), x.state) for x in past if x.state]
-        shown = sorted(row for row in rows if row[0] in times)
+        rows = [
+            (datetime.fromisoformat(at), x.state) for x in past for at in {x.first_at, x.last_at}
+        ]
+        shown = sorted((row for row in rows if row[0] in times), key=lambda row: row[0])
         self._compare("days", shown, sorted((at, self.model.ended[at]) for at in times))
 
     async def _pass(self, length):

@@ -21,10 +21,10 @@ FEATURE_BUGS = (
         "if False:",
     ),
     Mutant(
-        "backfill-is-superseded",
-        "A due occurrence does not supersede a backfilled run.",
-        "cluster/state/apply/overlap.py::_keeps_place",
-        "return origin is Origin.BACKFILL",
+        "backfill-exceeds-at-once",
+        "At most at_once backfilled runs of a job are leased.",
+        "cluster/state/model/timetables.py::_waits_in_own_line",
+        "return last is not None and is_ahead(last, run, level)",
         "return False",
     ),
     Mutant(

@@ -7,6 +7,7 @@ from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.previous_success import previous_success_of
 from timeball.cluster.state.model.records import Execution, Job, JobState
+from timeball.cluster.state.model.run_facts import time_of
 
 
 class PreviousSuccesses:
@@ -20,7 +21,7 @@ class PreviousSuccesses:
         self._counts = counts
         self._index = 0
         self._successes: defaultdict[int, dict[int, bool]] = defaultdict(dict)
-        """By job and nominal time: whether the cluster must know it."""
+        """By job and time: whether the cluster must know it."""
         self._named: dict[str, Job] = {}
         """The latest job of each name."""
         self._behind: dict[tuple[int, int], set[int]] = {}
@@ -48,13 +49,13 @@ class PreviousSuccesses:
             successes = self._successes[job]
             if kind == EventKind.CREATED:
                 self._allowed.pop(name, None)
-                is_behind = max(successes, default=-1) >= nominal_ms
+                is_behind = max(successes, default=-1) >= time_of(runs[name])
                 self._behind[name] = set(successes) if is_behind else set()
             elif kind == EventKind.SUCCEEDED:
-                successes[nominal_ms] = True
+                successes[time_of(runs[name])] = True
             elif kind == EventKind.LEASED:
                 if name not in self._allowed:
-                    self._allowed[name] = self._expected(name)
+                    self._allowed[name] = self._expected(name, time_of(runs[name]))
                 if not runs[name].finished_ms:
                     yield from self._judge(name, previous_success_of(runs[name]))
 
@@ -65,9 +66,9 @@ class PreviousSuccesses:
         if earlier.id <= job.id:
             self._named[job.recurrence.name] = job
 
-    def _expected(self, name: tuple[int, int]) -> set[int | None]:
+    def _expected(self, name: tuple[int, int], run_ms: int) -> set[int | None]:
         successes, expected = self._successes[name[0]], set[int | None]()
-        for time_ms in sorted((one for one in successes if one < name[1]), reverse=True):
+        for time_ms in sorted((one for one in successes if one < run_ms), reverse=True):
             expected.add(time_ms)
             if successes[time_ms] and time_ms not in self._behind.get(name, ()):
                 return expected

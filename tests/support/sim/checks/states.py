@@ -8,10 +8,15 @@ from support.sim.checks.entries import unwrapped
 from support.sim.clients.base import DEBOUNCED, DURABLE
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Origin
-from timeball.cluster.state.model.run_facts import origin_of
+from timeball.cluster.state.model.run_facts import is_backfilled, origin_of, time_of
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.durable import FOREVER_MS
-from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, PutJob, decode_entry
+from timeball.cluster.state.schema.operations import (
+    NUMBERED_PER_ENTRY,
+    BackfillJob,
+    PutJob,
+    decode_entry,
+)
 
 MAY_WAIT = {"skip": 0, "buffer_one": 1, "cancel_running": 1}
 """How many occurrences of a job may wait for one that is active, by its overlap rule."""
@@ -29,7 +34,7 @@ def find_violations(
     `owed_cleanups` records whether an execution's job had a clean-up when it was asked to stop. A
     later edit of its schedule does not add one.
     """
-    yield from _leased_at_a_time(state, index, touched)
+    yield from _leased_at_a_time(state, index, entry, touched)
     for execution in (one for one in touched if isinstance(one, Execution)):
         identity = execution.job.id, execution.nominal_ms
         if execution.cancel_requested:
@@ -47,6 +52,8 @@ def find_violations(
     for job in dict.fromkeys(one.job if isinstance(one, Execution) else one for one in touched):
         if job.timetable is not None and job.timetable.after_end and not job.timetable_ended:
             yield from _breaks_after_end(state, job)
+        if job.recurrence is not None and job.recurrence.backfills is not None:
+            yield from _breaks_backfills(job, index)
         if job.recurrence is not None and job.recurrence.skips:
             own = [e for e in job.recurrence.live.values() if origin_of(e) is Origin.TIMETABLE]
             if any(not e.token and e.due_ms > state.log_time_ms for e in own):
@@ -81,21 +88,40 @@ def _breaks_after_end(state: StateMachine, job: Job) -> Iterator[str]:
         yield f"after_end: {job.id} is due at {unbegun[0].due_ms}, after an end at {ended_ms}"
 
 
-def _leased_at_a_time(state: StateMachine, index: int, touched: list[Any]) -> Iterator[str]:
-    """Find jobs with two leased executions, the second of them leased by this entry.
+def _breaks_backfills(job: Job, index: int) -> Iterator[str]:
+    """The derived lines have exactly the unfinished runs, and a new run's time is not active."""
+    backfills, live = job.recurrence.backfills, list(job.recurrence.live.values())
+    lined_up = [*backfills.others.values(), *backfills.begun.values(), *backfills.waiting]
+    if sorted(x.nominal_ms for x in lined_up) != sorted(x.nominal_ms for x in live):
+        yield f"backfill: the lines of {job.id} do not have its unfinished runs"
+    times = [time_of(run) for run in live]
+    for run in backfills.waiting:
+        if run.sequence // NUMBERED_PER_ENTRY == index and times.count(time_of(run)) > 1:
+            yield f"backfill: {job.id} has got a second active run for {time_of(run)}"
 
-    An edit ends no run that has begun (reference/cron.md), so an entry with one is skipped.
+
+def _leased_at_a_time(
+    state: StateMachine, index: int, entry: bytes, touched: list[Any]
+) -> Iterator[str]:
+    """Find lines with too many leased executions, the last of them leased by this entry.
+
+    A backfill with `at_once` has a line of its own. Neither an edit nor a new `at_once` ends a run
+    that has begun (reference/cron.md), so an entry with one of them is skipped.
     """
-    held: dict[int, list[Execution]] = defaultdict(list)
+    held: dict[tuple[int, int], list[Execution]] = defaultdict(list)
     for execution in state.leased.values():
-        timetable = execution.job.timetable
-        if timetable is not None and timetable.overlap != "allow":
-            held[execution.job.id].append(execution)
-    for job_id, leased in held.items():
+        recurrence = execution.job.recurrence
+        at_once = recurrence.backfills.at_once if is_backfilled(execution) else 0
+        if recurrence is not None and (at_once or recurrence.timetable.overlap != "allow"):
+            held[execution.job.id, at_once].append(execution)
+    for (job_id, at_once), leased in held.items():
         newest = max(execution.token for execution in leased)
         job = leased[0].job
         edited = job.version > 1 and job in touched
-        if len(leased) > 1 and newest // NUMBERED_PER_ENTRY == index and not edited:
+        if len(leased) > (at_once or 1) and newest // NUMBERED_PER_ENTRY == index and not edited:
+            operations = map(unwrapped, decode_entry(entry).operations)
+            if any(isinstance(one, BackfillJob) and one.at_once for one in operations):
+                continue
             nominals = sorted(execution.nominal_ms for execution in leased)
             yield f"overlap: {job_id}: {nominals} are leased under {job.timetable.overlap}"
 
@@ -175,13 +201,19 @@ def _made_in_a_pause(state: StateMachine, execution: Execution) -> bool:
 def _waiting(state: StateMachine, job: Job) -> list[int]:
     """Return the nominal times that wait behind another of their job, if there are too many.
 
-    Backfills and catch-up runs keep their places in line (reference/cron.md). The state does not
-    show what waited under an earlier rule, or before a replay, so such a job is not checked.
+    Catch-up runs, and runs that a backfill has delayed, keep their places in line
+    (reference/cron.md). The state does not show what waited under an earlier rule, behind a
+    backfilled run or before a replay, so such a job is not checked.
     """
     recurrence = job.recurrence
     if recurrence is None or job.version > 1 or recurrence.timetable.overlap not in MAY_WAIT:
         return []
+    backfills = recurrence.backfills
+    may_delay = backfills is not None and (backfills.begun or backfills.ended)
+    if may_delay and recurrence.timetable.overlap != "cancel_running":
+        return []
     live = [e for e in recurrence.live.values() if e.due_ms <= state.log_time_ms or e.token]
+    live = [e for e in live if not is_backfilled(e)]
     if any(len(e.attempts or ()) != e.attempts_used for e in live):
         return []
     begun = [e for e in live if e.token]

@@ -31,6 +31,7 @@ class Requested(Event, frozen=True, kw_only=True, tag="timetable_asked"):
     start_ms: int = 0
     until_ms: int = 0
     """The range of a backfill, or the end of a pause."""
+    again: bool = False
 
 
 class Responded(Event, frozen=True, kw_only=True, tag="timetable_told"):

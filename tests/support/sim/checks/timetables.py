@@ -149,6 +149,11 @@ class Timetables:
         )
 
 
+def _time_ms(view: ExecutionView) -> int:
+    """A repeat is for an earlier time than the one in its id."""
+    return instant_ms(view.scheduled_at if view.origin == "backfill" else view.nominal_at)
+
+
 def _is_doubtful(response: Responded | None) -> bool:
     return response is None or response.doubtful
 
@@ -168,7 +173,7 @@ def judge_named(seen: Timetables) -> Iterator[str]:
         views, schedules = seen.executions.get(job_id, []), seen.schedules(explained)
         if any(has_option(schedule, "after_end") for schedule in schedules):
             continue  # `checks.states` has its rules
-        for time_ms in (instant_ms(view.nominal_at) for view in views):  # they may be years apart
+        for time_ms in map(_time_ms, views):  # they may be years apart
             for schedule in schedules:
                 named.update(beats(schedule, time_ms - 1, time_ms))
         if any(has_option(schedule, "immediately") for schedule in schedules):
@@ -176,7 +181,7 @@ def judge_named(seen: Timetables) -> Iterator[str]:
             if own and min(own) <= explained.created_ms:
                 named.add(min(own))
         for view in views:
-            nominal_ms = instant_ms(view.nominal_at)
+            nominal_ms = _time_ms(view)
             if view.origin != "trigger" and nominal_ms not in named:
                 yield f"{view.execution_id}: ran at a time that is not in its schedule"
             if view.origin == "backfill" and not seen.backfilled(job_id, nominal_ms):
@@ -197,15 +202,18 @@ def judge_accounting(seen: Timetables) -> Iterator[str]:
             kept = views.get(line.execution_id or "")
             if kept is None or kept.origin == "timetable":
                 counts["fired" if line.fate == "planned" else line.fate] += line.count
-        # A backfilled run stays one when the timetable comes to its time, and counts as its run.
+        # A time shows only its latest run (reference/cron.md), so a backfill hides its outcome.
         planned_ms = instant_ms(timetable.planned_at)
-        backfilled = seen.of_origin(job_id, "backfill")
-        adopted = sum(instant_ms(view.nominal_at) <= planned_ms for view in backfilled)
-        for fate in ("fired", "coalesced", "skipped", "missed"):
-            beyond = getattr(timetable, fate) - counts[fate]
-            if not 0 <= beyond <= (adopted if fate == "fired" else 0):
-                yield f"{job_id}: {counts[fate]} {fate} in its history, {timetable} in its totals"
-        yield from _tally(seen, explained, [instant_ms(line.first_at) for line in ours])
+        backfilled = {_time_ms(view) for view in seen.of_origin(job_id, "backfill")}
+        hidden = {time_ms for time_ms in backfilled if time_ms <= planned_ms}
+        fates = ("fired", "coalesced", "skipped", "missed")
+        beyond = [getattr(timetable, fate) - counts[fate] for fate in fates]
+        if min(beyond) < 0 or sum(beyond) > len(hidden):
+            yield f"{job_id}: {dict(counts)} in its history, {timetable} in its totals"
+        firsts = [instant_ms(line.first_at) for line in ours]
+        firsts += [instant_ms(view.nominal_at) for view in seen.of_origin(job_id, "timetable")]
+        firsts += [time_ms for time_ms in hidden if time_ms > explained.created_ms]
+        yield from _tally(seen, explained, firsts)
 
 
 def _tally(seen: Timetables, explained: Explained, firsts: list[int]) -> Iterator[str]:
@@ -425,14 +433,21 @@ def _trigger_ran(seen: Timetables, first: Responded, made: Iterable[str]) -> Ite
 
 
 def judge_backfills(seen: Timetables) -> Iterator[str]:
-    """Every execution that a backfill reported exists."""
+    """Every execution that a backfill reported exists, and no time succeeds twice unasked."""
+    asked_again = {asked.job_id for asked in seen.asked if asked.again}
+    for job_id in seen.executions.keys() - asked_again if not seen.forgets else ():
+        views = [
+            view for view in seen.executions[job_id] if view.origin and view.state == "succeeded"
+        ]
+        if len(set(map(_time_ms, views))) < len(views):
+            yield f"{job_id}: a time has succeeded twice"
     for asked in seen.asked:
         response = seen.answer(asked)
         if asked.action != "backfill" or response is None:
             continue
         for execution_id in response.executions:
             view = seen.run.executions.get(execution_id)
-            if view is None or not asked.start_ms <= instant_ms(view.nominal_at) <= asked.until_ms:
+            if view is None or not asked.start_ms <= _time_ms(view) <= asked.until_ms:
                 yield f"{execution_id}: a backfill was acknowledged, now {view}"
             elif view.state == "skipped" and view.origin == "backfill":
                 yield f"{execution_id}: a backfill was acknowledged, and left out: {view.reason}"
@@ -449,7 +464,8 @@ def judge_failures(seen: Timetables) -> Iterator[str]:
             continue
         if timetable.paused is not None and wants == {False}:
             yield f"{job_id}: nobody has paused it: {timetable.paused}"
-        died = [line for line in answer.past if line.state == "dead"]
+        # The backfill of an older time pauses nothing (reference/cron.md).
+        died = [line for line in answer.past if line.state == "dead" and line.fate != "backfilled"]
         if died and timetable.paused is None and wants == {True} and not timetable.ended:
             yield f"{job_id}: goes on, though {died[-1].execution_id} is dead"
 

@@ -290,14 +290,16 @@ class Timekeeper(Client):
             now_ms -= 100_000 * (self._numbers + 1)
         start_ms = now_ms - self.rng.randint(0, 20_000)
         until_ms = start_ms + self.rng.randint(0, 8_000)
+        again, at_once = self.rng.random() < 0.4, self.rng.choice([None, None, 1, 3])
         answer = await self._ask(
             "backfill",
             "POST",
             f"/v1/jobs/{self._job_id}/backfill",
-            messages.BackfillRequest(start_ms, until_ms),
+            messages.BackfillRequest(start_ms, until_ms, again, at_once),
             kind=messages.JobBackfilled,
             start_ms=start_ms,
             until_ms=until_ms,
+            again=again,
         )
         self._expect(answer, 400, 404, 409)
 

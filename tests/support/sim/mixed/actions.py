@@ -272,7 +272,11 @@ class Operator:
     async def act_backfill(self) -> None:
         now_ms = self._workload.around.true_ms()
         await self._client.backfill_job(
-            self._schedule_id(), start=now_ms - 9_000, until=now_ms - 4_000
+            self._schedule_id(),
+            start=now_ms - 9_000,
+            until=now_ms - 4_000,
+            again=self._rng.random() < 0.5,
+            at_once=self._rng.choice([None, 2]),
         )
 
     async def act_pause_schedule(self) -> None:

@@ -1,0 +1,265 @@
+"""A backfill runs the days that were asked for, and costs its schedule no run and no alert."""
+
+from datetime import UTC, date, datetime, timedelta
+
+import pytest
+
+from timeball import App, Cron, NonRetryable, current_execution, task
+from timeball.client import InvalidRequest, NewStep, NotFound, Worker
+from timeball.client.runners.attempt import environment
+
+START = datetime(2027, 1, 10, 12, tzinfo=UTC)
+HOUR, DAY = timedelta(hours=1), timedelta(days=1)
+
+pytestmark = pytest.mark.timeball(start=START, raise_errors=False)
+
+
+def january(day: int) -> date:
+    return date(2027, 1, day)
+
+
+class Nightly:
+    """A schedule at 00:30 in Berlin, which is the day before in UTC. `days` lists its runs."""
+
+    def __init__(self, cluster, **options):
+        self.cluster, self.client = cluster, cluster.client()
+        self.days, self.keys, self.broken, self.previous = [], set(), set(), {}
+
+        @App("etl").task(name="nightly", schedule=Cron("30 0 * * *", "Europe/Berlin", **options))
+        async def nightly() -> None:
+            run = current_execution()
+            day = run.scheduled_at_local.day
+            self.days.append(day)
+            self.keys.add(run.idempotency_key)
+            self.previous[day] = run.previous_success_at
+            if day in self.broken:
+                raise NonRetryable("no rates")
+
+        self.task = nightly
+
+    async def __aenter__(self):
+        self.worker = Worker(self.cluster.client(), tasks=[self.task])
+        await self.worker.__aenter__()
+        await self.cluster.advance(seconds=1)
+        self.id = (await self.client.job_by_name("default.nightly")).job_id
+        return self
+
+    async def __aexit__(self, *error):
+        await self.worker.__aexit__(*error)
+
+    async def backfill(self, first, last, **options):
+        """Return the days that have run."""
+        self.days.clear()
+        await self.task.abackfill(january(first), january(last), **options)
+        await self.cluster.advance(minutes=1)
+        return self.days
+
+    async def health(self):
+        return (await self.client.explain_job(self.id)).health.status
+
+
+async def test_dates_are_whole_days_in_the_schedules_zone_up_to_now(timeball_cluster):
+    async with Nightly(timeball_cluster) as nightly:
+        assert await nightly.backfill(5, 5) == [5]
+        assert await nightly.backfill(9, 12) == [9, 10]
+        for first, last, field in ((11, 12, "start"), (9, 8, "until")):
+            with pytest.raises(InvalidRequest, match=field):
+                await nightly.backfill(first, last)
+        with pytest.raises(InvalidRequest, match="not a date"):
+            await nightly.client.backfill_job(nightly.id, start="2027-02-30", until="2027-02-30")
+
+
+async def test_cancelled_days_run_and_days_that_have_succeeded_do_not(timeball_cluster):
+    async with Nightly(timeball_cluster) as nightly:
+        assert await nightly.backfill(4, 4) == [4]
+        await nightly.client.pause_queue("default")
+        for again in (False, True):  # a repeat that is cancelled in time leaves its day green
+            filled = await nightly.task.abackfill(january(2), january(5), again=again)
+            for execution_id in filled.created:
+                await nightly.client.cancel_execution(execution_id)
+        await nightly.client.resume_queue("default")
+        assert await nightly.backfill(2, 5) == [2, 3, 5]
+        assert await nightly.backfill(2, 5) == []
+        await timeball_cluster.advance(days=20)  # the runs leave memory and the archive
+        assert await nightly.backfill(2, 5) == []
+
+
+async def test_again_repeats_each_ended_day_with_a_new_key_and_its_own_period(timeball_cluster):
+    async with Nightly(timeball_cluster) as nightly:
+        nightly.broken = {14}
+        await timeball_cluster.advance(days=19)
+        before, nightly.broken = dict(nightly.previous), set()
+        assert await nightly.backfill(13, 15) == []
+        assert await nightly.backfill(13, 15, again=True) == [13, 14, 15]
+        assert len(nightly.keys) == 19 + 3
+        await timeball_cluster.advance(days=1)
+        assert nightly.previous == before | {15: before[14] + DAY, 30: before[29] + DAY}
+
+
+async def test_active_day_gets_no_second_run(timeball_cluster):
+    async with Nightly(timeball_cluster) as nightly:
+        await nightly.backfill(4, 4)
+        await nightly.client.pause_queue("default")
+        first = await nightly.task.abackfill(january(4), january(5), again=True)
+        second = await nightly.task.abackfill(january(4), january(5), again=True)
+        assert (second.created, sorted(second.existing)) == ([], sorted(first.created))
+
+
+async def test_old_day_does_not_clear_a_failure_and_the_latest_does(timeball_cluster):
+    async with Nightly(timeball_cluster) as nightly:
+        nightly.broken = {11, 12}
+        await timeball_cluster.advance(days=2)
+        nightly.broken = set()
+        assert await nightly.backfill(5, 5) == [5]
+        assert await nightly.health() == "failing"
+        dead = [one.execution_id async for one in nightly.client.executions(state="dead")]
+        await nightly.client.replay(min(dead))
+        await timeball_cluster.advance(minutes=1)
+        assert (nightly.days, await nightly.health()) == ([5, 11], "failing")
+        assert await nightly.backfill(12, 12, again=True) == [12]
+        assert await nightly.health() == "healthy"
+
+
+async def test_only_the_latest_day_fails_or_pauses_its_schedule(timeball_cluster):
+    async with Nightly(timeball_cluster, pause_on_failure=True) as nightly:
+        nightly.broken = {5, 10}
+        assert await nightly.backfill(5, 6) == [5, 6]
+        assert await nightly.health() == "healthy"
+        await nightly.backfill(10, 10)
+        assert await nightly.health() == "failing"
+        assert (await nightly.client.job(nightly.id)).timetable.paused.reason == "failure"
+
+
+async def test_explain_shows_the_latest_run_of_each_day(timeball_cluster):
+    async with Nightly(timeball_cluster) as nightly:
+        nightly.broken = {11}
+        await timeball_cluster.advance(days=2)
+        nightly.broken = {12}
+        await nightly.backfill(11, 12, again=True)
+        for _ in range(2):  # with the runs, and without them
+            before = START + 2 * DAY
+            explained = await nightly.client.explain_job(nightly.id, before=before)
+            assert explained.time_zone == "Europe/Berlin"
+            assert [(x.first_at, x.state) for x in explained.past] == [
+                ("2027-01-11T23:30:00.000Z", "dead"),
+                ("2027-01-10T23:30:00.000Z", "succeeded"),
+            ]
+            then = await nightly.client.explain_job(nightly.id, at="2027-01-10T23:30:00Z")
+            assert then.at.outcome.state == "succeeded"
+            await timeball_cluster.advance(days=9)
+
+
+async def test_day_that_is_backfilled_in_a_pause_is_not_caught_up_too(timeball_cluster):
+    async with Nightly(timeball_cluster, catch_up="all") as nightly:
+        await nightly.client.pause_job(nightly.id)
+        await timeball_cluster.advance(days=1)
+        await nightly.backfill(11, 11)
+        await timeball_cluster.advance(days=9)
+        await nightly.client.resume_job(nightly.id, missed="catch_up")
+        await timeball_cluster.advance(minutes=1)
+        assert nightly.days == list(range(11, 21))
+
+
+async def hourly_runs(cluster, minutes, backfilled, **options):
+    """Return the hour of each run that begins within 12 hours, and the most active at a time."""
+    began, length = {}, timedelta(minutes=minutes)
+
+    @App("etl").task(schedule=Cron("@hourly"))
+    async def hourly() -> None:
+        run = current_execution()
+        began.setdefault((run.scheduled_at - START) // HOUR, cluster.now)
+        await run.sleep("work", length)
+
+    async with Worker(cluster.client(), tasks=[hourly]):
+        await cluster.advance(minutes=45)
+        if backfilled:
+            await hourly.abackfill(START - backfilled * HOUR, START - HOUR, **options)
+        await cluster.advance(hours=11, minutes=10)
+    starts = began.values()
+    return list(began), max(sum(x <= at < x + length for x in starts) for at in starts)
+
+
+async def test_backfill_makes_no_run_skip_although_it_delays_several(timeball_cluster):
+    hours, most = await hourly_runs(timeball_cluster, minutes=50, backfilled=2)
+    assert (hours, most) == ([-2, 1, 2, 3, 4, -1, 5, 6, 7, 8, 9, 10, 11], 1)
+
+
+async def test_ordinary_runs_that_overlap_are_skipped(timeball_cluster):
+    hours, most = await hourly_runs(timeball_cluster, minutes=70, backfilled=0)
+    assert (hours, most) == ([1, 3, 5, 7, 9, 11], 1)
+
+
+async def test_runs_that_outlast_their_interval_do_not_starve_a_backfill(timeball_cluster):
+    hours, _ = await hourly_runs(timeball_cluster, minutes=95, backfilled=2)
+    assert hours[:2] == [-2, 1]
+    assert -1 in hours
+
+
+async def test_at_once_runs_that_many_beside_the_schedule(timeball_cluster):
+    hours, most = await hourly_runs(timeball_cluster, minutes=50, backfilled=7, at_once=3)
+    assert (sorted(hours), most) == ([*range(-7, 0), *range(1, 12)], 4)
+
+
+async def test_repeat_does_not_take_the_id_of_a_scheduled_time(timeball_cluster):
+    client = timeball_cluster.client()
+    job = (await client.put_job("sync", schedule=Cron("@hourly"))).job_id
+    await client.pause_job(job)
+    span = {"start": START - 3 * HOUR, "until": START - HOUR}
+    for execution_id in (await client.backfill_job(job, **span)).created:
+        await client.cancel_execution(execution_id)
+    await timeball_cluster.advance_to(START + HOUR)
+    ids_ms = [int(x.partition("-")[2]) for x in (await client.backfill_job(job, **span)).created]
+    assert min(ids_ms) < (START + HOUR).timestamp() * 1_000 < max(ids_ms)
+    assert all(id_ms % 3_600_000 for id_ms in ids_ms)
+
+
+def test_commands_get_the_time_of_a_repeat(timeball_recording):
+    client, seen = timeball_recording.client(), []
+
+    @task
+    def sync() -> None:
+        seen.append(environment(current_execution().delivery)["TIMEBALL_NOMINAL_MS"])
+
+    job = sync.put_schedule("sync", Cron("@hourly")).job_id
+    timeball_recording.advance(hours=1, minutes=30)
+    client.backfill_job(job, start=START + HOUR, until=START + HOUR, again=True)
+    timeball_recording.run_due()
+    assert seen == [str(round((START + HOUR).timestamp() * 1_000))] * 2
+
+
+async def test_repeat_of_a_workflow_gives_its_time_to_the_steps(timeball_cluster):
+    client = timeball_cluster.client()
+    job = await client.put_job("etl", schedule=Cron("@daily"), steps={"load": NewStep()})
+    for again in (False, True):
+        await client.backfill_job(job.job_id, start=january(5), until=january(5), again=again)
+        await timeball_cluster.advance(seconds=1)
+        (step,) = (await client.claim(worker="w")).executions
+        assert step.step.nominal_ms == datetime(2027, 1, 5, tzinfo=UTC).timestamp() * 1_000
+        await client.cancel_workflow(step.step.workflow_id, force=True)
+        await timeball_cluster.advance(minutes=5)
+
+
+async def test_durable_task_backfills_once(timeball_cluster):
+    async with Nightly(timeball_cluster) as nightly:
+        await nightly.backfill(5, 5)
+
+        @task(queue="repairs")
+        async def repair() -> None:
+            await nightly.task.abackfill(january(5), january(5), again=True)
+            await current_execution().sleep("rest", HOUR)
+
+        async with Worker(timeball_cluster.client(), tasks=[repair]):
+            await repair.aenqueue()
+            await timeball_cluster.advance(hours=2)
+        assert nightly.days == [5, 5]
+
+
+def test_backfill_without_a_schedule_names_the_remedy(timeball_recording):
+    with pytest.raises(TypeError, match="backfill_job"):
+        task(january).backfill(january(1), january(2))
+
+    @App("etl").task(schedule=Cron("@daily"))
+    def undeclared() -> None: ...
+
+    with pytest.raises(NotFound, match="start a worker"):
+        undeclared.backfill(january(1), january(2))
