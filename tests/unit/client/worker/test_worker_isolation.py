@@ -28,9 +28,9 @@ async def nothing(context):
     [
         (object(), "object"),
         pytest.param("x" * 1_100_000, "1100005 bytes", id="large"),
-        ({"a": float("nan")}, "rejected"),
+        ({1.5: "a"}, "rejected"),
     ],
-    ids=["object", "large", "nan"],
+    ids=["object", "large", "key"],
 )
 async def test_job_whose_result_cannot_be_stored_is_not_retried(
     cluster, caplog, run_in, result, cause
