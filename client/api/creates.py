@@ -35,6 +35,7 @@ from timeball.client.messages.durable import RANDOM_ID_PREFIX
 from timeball.client.runtime.running import calling_execution
 from timeball.client.store.references import movable_bytes
 from timeball.client.transport.encoding import encode_request
+lazy from timeball.client.values.value_types import encode_message
 
 
 class Creates:
@@ -230,8 +231,6 @@ class Creates:
     def _new_message(
         self, name: str, value: Any, value_type: Any, message_id: str | None
     ) -> messages.NewMessage:
-        from timeball.client.values.value_types import encode_message
-
         if isinstance(name, str):  # a lone surrogate is escaped as in the name of a receive
             name = str.encode(name, errors="backslashreplace").decode()
         if message_id is None:
