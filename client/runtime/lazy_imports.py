@@ -13,7 +13,7 @@ import importlib
 import importlib.util
 import re
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from importlib.machinery import ModuleSpec, SourcelessFileLoader
 from pathlib import PurePath
@@ -29,15 +29,15 @@ _REGISTRATIONS = ("before_enqueue", ".codec(")
 _FALSE_AT_IMPORT = ("TYPE_CHECKING", "typing.TYPE_CHECKING", "__name__ == '__main__'")
 
 
-def load_definitions(load: Callable[[str], object] = importlib.import_module) -> None:
-    """Import each pending module that may define a task, a hook, a schedule or a limit.
+def pending_definitions() -> Iterator[str]:
+    """Yield each pending module that may define a task, a hook, a schedule or a limit.
 
     Such a module imports Timeball or Django's tasks, itself or through others.
     """
     sources = _Sources()
     for name in _pending():
         if sources.is_of_program(name) and sources.may_reach(name, _TASK_LIBRARIES):
-            load(name)
+            yield name
 
 
 def load_registrations() -> None:

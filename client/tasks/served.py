@@ -7,16 +7,17 @@ The jobs of a missed task would wait for a worker without any error. That happen
   runs the file twice, and the module's tasks join the *second copy* of the app.
 """
 
+import functools
 import logging
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from importlib import import_module
 from typing import Any
 
-from timeball.client.runtime.lazy_imports import load_definitions, values_in
+from timeball.client.runtime.lazy_imports import pending_definitions, values_in
 from timeball.client.runtime.script_names import importable_name, variables_of
 from timeball.client.tasks.app import APPS, App
-from timeball.client.tasks.definition import Task
+from timeball.client.tasks.definition import Task, recording_definitions
 from timeball.client.tasks.script import file_of
 
 
@@ -45,6 +46,32 @@ def tasks_in(given: Sequence[Task[..., Any] | App] | App) -> list[Task[..., Any]
         if not app.tasks:
             raise ValueError(f"app {app.name!r} has no tasks: list their modules in include=[...]")
     return tasks
+
+
+def load_definitions(load: Callable[[str], object] = import_module) -> None:
+    """Import the lazily imported modules that may have tasks, and log those that fail.
+
+    The program may never use such a module here: it may be for another platform.
+    """
+    for name in pending_definitions():
+        with recording_definitions() as defined:
+            try:
+                load(name)
+            except (Exception, SystemExit) as error:
+                # An app would serve the tasks of a module that has run only in part.
+                if any(task.__module__ not in sys.modules for task in defined):
+                    raise
+                _log_failure(name, str(error))
+
+
+@functools.cache  # a worker searches several times as it starts
+def _log_failure(module: str, reason: str) -> None:
+    logging.getLogger("timeball.worker").error(
+        "no task of the lazily imported module %s is served: %s; if it has none, import it in the "
+        "function that uses it",
+        module,
+        reason,
+    )
 
 
 def check_second_copies(

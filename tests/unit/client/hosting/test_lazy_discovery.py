@@ -84,11 +84,25 @@ def test_a_module_that_is_not_loaded_is_no_proof_against_its_schedules(write):
     assert served("lz_main")[2].modules == ("lz_mail", "lz_main")
 
 
-def test_a_broken_lazy_module_stops_the_worker_by_name(write):
+def test_a_lazy_module_that_fails_after_defining_a_task_stops_the_worker(write):
     write("lz_mail.py", MAIL + "1 / 0")
     write("lz_main.py", "lazy from lz_mail import send")
-    with pytest.raises(WorkerStartError, match=r"lz_mail: .*ZeroDivisionError.*in the function"):
+    with pytest.raises(WorkerStartError, match=r"lz_mail: .*ZeroDivisionError"):
         served("lz_main")
+
+
+@pytest.mark.parametrize("failure", ["import lz_absent", "raise SystemExit('needs a GPU')"])
+def test_a_worker_starts_without_a_lazy_module_that_fails_and_says_so_once(write, caplog, failure):
+    write("lz_mail.py", MAIL)
+    write("lz_gpu.py", f"import lz_mail\n{failure}")
+    write("lz_main.py", "lazy import lz_gpu\nlazy from lz_mail import send")
+    tasks, _, request = served("lz_main")
+    assert (tasks, request.modules) == (["send"], ("lz_mail", "lz_main"))
+    [record] = [x for x in caplog.records if x.levelname == "ERROR"]
+    assert "module lz_gpu is served: cannot import lz_gpu: " in record.getMessage()
+    send = sys.modules["lz_mail"].send
+    with SyncVirtualCluster(tasks=[send]):
+        assert send.enqueue().result() is None
 
 
 @pytest.mark.parametrize(
