@@ -118,7 +118,8 @@ class JobFailed(ChildFailed):
     """The job of a `wait_for` has not succeeded. Uncaught, it is not retried.
 
     `error_type` is "ChildUnknown" if there is no such job, it has expired from the history or the
-    worker's API key may not see it, and "Deadlock" if that job waits for this one.
+    worker's API key may not see it, and "Deadlock" if that job waits for this one. It is "NoRun"
+    if there is no such schedule, it has no time on that day, or it has ended without that run.
     """
 
     _SUBJECT = "the job of wait_for"
@@ -129,7 +130,7 @@ class JobFailed(ChildFailed):
                 f"wait_for {self.name!r} has failed: {self.message}. A job that has expired from "
                 f"the history may have succeeded. {KEEP_IT}"
             )
-        if self.error_type == "Deadlock":  # the job has not ended
+        if self.error_type in ("Deadlock", "NoRun"):  # no job has ended
             return f"wait_for {self.name!r} has failed: {self.message}"
         return super().__str__()
 

@@ -303,3 +303,10 @@ class InlineNode:
             view = await self._client.job(str(key[0]), show_sensitive=True)
             view = replace(view, payload=await self._client._load_payload(view.payload))
             self.recorded[key] = InlineJob(view, due_ms, max(due_ms - self.cluster.now_ms, 0))
+
+
+def awaits_later_time(execution: Execution, now_ms: int) -> bool:
+    """Return whether an execution waits for a schedule's run that is yet to come."""
+    table = execution.table
+    times = [table.checkpoints[name].awaited_time for name in table.awaited] if table else []
+    return any(time is not None and time.time_ms > now_ms for time in times)

@@ -55,7 +55,7 @@ from timeball.client.testing.cluster import NotIdle
 from timeball.client.testing.dormancy import has_ended
 from timeball.client.testing.flask_rows import FlaskRows
 from timeball.client.testing.inline_calls import call_async, call_blocking
-from timeball.client.testing.inline_node import InlineNode
+from timeball.client.testing.inline_node import InlineNode, awaits_later_time
 from timeball.client.testing.inline_waits import InlineWaits
 from timeball.client.testing.lifespan import Lifespan
 from timeball.client.testing.loops import TaskLoop
@@ -188,6 +188,7 @@ class InlineWorker:
                 now_ms = node.cluster.now_ms
                 left = node.step(node.unfinished())
                 waits = any(now_ms < each.due_ms < MAX_INSTANT_MS for each in left)
+                waits |= any(awaits_later_time(each, now_ms) for each in left)
                 waits |= node.step(node.next_deadline_ms()) < MAX_INSTANT_MS
                 if wait_s == _MAX_WAIT_S and not waits and (due_ms or by_ms) >= by_ms:
                     raise TimeStood(

@@ -154,12 +154,14 @@ def call(
 @durable.command()
 @click.argument("name")
 @click.argument("job_id")
-def wait_for(name: str, job_id: str) -> None:
+@option("--at DATE", "Wait for a schedule's last run of this day.", click.DateTime(["%Y-%m-%d"]))
+def wait_for(name: str, job_id: str, at: datetime | None) -> None:
     """Suspend until an existing job ends, and print its result.
 
-    JOB_ID is the id of a one-time job or of an execution. Exits with 65 if it does not succeed.
+    JOB_ID is the id of a one-time job or of an execution, or with --at the name of a schedule.
+    Exits with 65 if it does not succeed.
     """
-    _request(channel.WaitFor(name, job_id))
+    _request(channel.WaitFor(name, job_id, None if at is None else at.date()))
 
 
 @durable.command()

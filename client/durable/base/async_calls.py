@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from datetime import datetime, timedelta
+from datetime import date, datetime, timedelta
 from typing import Any, Concatenate, NoReturn, TypeForm, cast, overload
 
 from timeball.client.definitions.named_limits import AnyLimit
@@ -106,13 +106,28 @@ class DurableMethods(HasDurable):
     def wait_for[T](self, name: str, job: SyncResult[T], /) -> Coroutine[Any, Any, T]: ...
     @overload
     def wait_for(self, name: str, job: JobCreated | str, /) -> Coroutine[Any, Any, Any]: ...
-    def wait_for(self, name: str, job: Any, /) -> Any:
+    @overload
+    def wait_for[T](
+        self, name: str, job: Callable[..., Awaitable[T]], /, *, at: date
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def wait_for[T](
+        self, name: str, job: Callable[..., T], /, *, at: date
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def wait_for(self, name: str, job: str, /, *, at: date) -> Coroutine[Any, Any, Any]: ...
+    def wait_for(self, name: str, job: Any, /, *, at: date | None = None) -> Any:
         """Suspend until an existing job ends, and return its result. It may have ended already.
 
         `job` is a handle, or an id for an untyped result. Unlike the child of a `call`, that job is
         never cancelled or replayed with this one. Raises `JobFailed` if it does not succeed.
+
+        With `at`, `job` is a scheduled task or a schedule's name. The wait is then for the latest
+        run of its last time on that date, in its time zone, or of exactly that datetime. That run
+        need not exist yet. A skipped time ends no wait, so use `timeout`. The result is None if
+        only the success is still known.
         """
-        return self.start_durable().wait_for(name, job, blocking=False)
+        return self.start_durable().wait_for(name, job, at, blocking=False)
 
     def receive_request[T = Any](
         self, name: str, value_type: TypeForm[T] = ANY_TYPE, /, *, timeout: timedelta | None = None

@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager
-from datetime import datetime, timedelta
+from datetime import date, datetime, timedelta
 from typing import Any, Concatenate, TypeForm, overload
 
 from timeball.client.api.sync_client import run_sync
@@ -89,9 +89,15 @@ class BlockingCalls:
     def wait_for[T](self, name: str, job: SyncResult[T], /) -> T: ...
     @overload
     def wait_for(self, name: str, job: JobCreated | str, /) -> Any: ...
-    def wait_for(self, name: str, job: Any, /) -> Any:
+    @overload
+    def wait_for[T](self, name: str, job: Callable[..., Awaitable[T]], /, *, at: date) -> T: ...
+    @overload
+    def wait_for[T](self, name: str, job: Callable[..., T], /, *, at: date) -> T: ...
+    @overload
+    def wait_for(self, name: str, job: str, /, *, at: date) -> Any: ...
+    def wait_for(self, name: str, job: Any, /, *, at: date | None = None) -> Any:
         """Like `ExecutionContext.wait_for`."""
-        return run_sync(self._durable.wait_for(name, job, blocking=True))
+        return run_sync(self._durable.wait_for(name, job, at, blocking=True))
 
     def receive_request[T = Any](
         self, name: str, value_type: TypeForm[T] = ANY_TYPE, /, *, timeout: timedelta | None = None

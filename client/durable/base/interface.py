@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Collection, Coroutine, Hashable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import date, datetime, timedelta
 from typing import Any, NoReturn, Protocol
 
 from timeball.client.definitions.named_limits import AnyLimit
@@ -110,7 +110,7 @@ class Durable(Protocol):
         streams: StreamNames,
         blocking: bool,
     ) -> Call[Any]: ...
-    def wait_for(self, name: str, job: object, blocking: bool) -> Call[Any]: ...
+    def wait_for(self, name: str, job: object, at: date | None, blocking: bool) -> Call[Any]: ...
     def ask(
         self, name: str, job: object, sent: Sent, wanted: Wanted, blocking: bool
     ) -> Call[Any]: ...

@@ -12,6 +12,7 @@ A request that ends the script gets no reply.
 import os
 import socket
 import stat
+from datetime import date
 
 import msgspec
 
@@ -74,10 +75,11 @@ class CallChild(Request, frozen=True, tag="Call"):
 
 
 class WaitFor(Request, frozen=True):
-    """Waits for an existing job."""
+    """Waits for an existing job or, with `at`, for a time of the schedule with that name."""
 
     name: str
     job_id: str
+    at: date | None = None
 
 
 class Patched(Request, frozen=True):

@@ -257,6 +257,18 @@ async def test_a_script_takes_a_patch_and_waits_for_another_job(running):
         assert await script.stored() == {"other": None, "code": "65\n"}
 
 
+async def test_a_script_waits_for_the_day_of_a_schedule(running):
+    source = """
+        timeball durable wait-for rates absent --at 2026-01-31 ||
+            timeball durable checkpoint code -- echo $?
+    """
+    async with running(source) as script:
+        assert (await script.stops()).state == "succeeded"
+        assert await script.stored() == {"rates": None, "code": "65\n"}
+        (failed,) = [one.error async for one in script.client.checkpoints(script.id) if one.error]
+        assert "there is no schedule 'absent'" in failed.message
+
+
 async def test_a_script_replies_to_a_request_and_closes_its_inbox(running):
     source = """n=$(timeball durable receive double --request)
     timeball durable reply double --value $((2 * n))
