@@ -35,17 +35,22 @@ def read_backlog(state: StateReader, now_ms: int) -> list[Counts]:
     examined = islice(chain.from_iterable(buckets), MAX_EXAMINED)
     by_queue = Counter(map(attrgetter("job.queue"), examined))
 
+    packed = Counter[str]()
+    for line in state.packed.lines.values():
+        packed[line.model.queue] += state.packed.due_count(line, state.pending.start_of(now_ms) - 1)
+    scheduled = len(state.pending) + state.packed.count
+
     def due_in(queue: QueueCounts) -> int:
         """The executions that were not examined may all be this queue's, unless it has too few."""
         # Each active schedule has one execution that is planned, and usually not due.
         planned = state.recurring.per_queue.get(queue.name, 0) - state.paused_count(queue.name)
         possible = queue.scheduled - queue.suspended - planned
-        known = by_queue[queue.name]
+        known = by_queue[queue.name] + packed[queue.name]
         return max(known, min(known + total - MAX_EXAMINED, possible))
 
     return [
         # The entry with an empty name has the totals, including the queues that were left out.
-        ("", len(state.pending), len(state.leased), state.durable.suspended, total),
+        ("", scheduled, len(state.leased), state.durable.suspended, total + packed.total()),
         *[(q.name, q.scheduled, q.leased, q.suspended, due_in(q)) for q in queues],
         *([(OTHER, 0, 0, 0, 0)] if is_partial else []),
     ]

@@ -285,7 +285,7 @@ def _warn_before_start(settings: Settings, info: BackupInfo, state: StateMachine
             f"list, such as {min(unserved)!r}. Workers cannot claim them until you add them."
         )
     # A job's key derives from its id, and any unfinished job may go on to create others.
-    if state.list_unfinished((0, 0), sys.maxsize, limit=info.jobs).items:
+    if any(queue.scheduled or queue.leased for queue in state.queues.values()):
         warn(
             "a child, workflow step or other job that was created after the backup, and "
             "is now created again, gets a new `run.idempotency_key`. So that key does not keep it "

@@ -128,7 +128,8 @@ class PendingIndex(StateObserver):
         state = self._state
         self._used_ms = state.log_time_ms
         # Entries are never removed, so by now most of them are of jobs that have ended or changed.
-        if len(self._jobs) > 2 * (len(state.pending) + len(state.leased)) + _SPARE_JOBS:
+        unfinished = len(state.pending) + state.packed.count + len(state.leased)
+        if len(self._jobs) > 2 * unfinished + _SPARE_JOBS:
             self.clear()
         while not self._is_full():
             if self._changed:

@@ -35,6 +35,7 @@ from timeball.cluster.state.apply import (
     jobs,
     leases,
     limit_usage,
+    packing,
     pauses,
     queues,
     receipts,
@@ -56,7 +57,7 @@ from timeball.cluster.state.apply.durable_operations.send_or_start import (
     pass_on_unread,
     send_or_start,
 )
-from timeball.cluster.state.apply.retention import frees_needed_room, trim
+from timeball.cluster.state.apply.retention import frees_needed_room, key_limits_ms, trim
 from timeball.cluster.state.apply.workflows import agenda, follow_ups, graphs, lifecycle, scheduled
 from timeball.cluster.state.archived import continuations
 from timeball.cluster.state.archived import dead_letters as archived_letters
@@ -80,12 +81,15 @@ from timeball.cluster.state.features import (
     tenant_pauses,
     workers,
 )
+from timeball.cluster.state.features import packing as packed_records
 from timeball.cluster.state.features.bulk import single as single_actions
 from timeball.cluster.state.features.bulk import steps as bulk_steps
 from timeball.cluster.state.hooks import Feature, Rule
 from timeball.cluster.state.indexes.durable import Need
 from timeball.cluster.state.indexes.idempotency_keys import short_fingerprint
 from timeball.cluster.state.indexes.named_limits import Obstacle
+from timeball.cluster.state.indexes.packed_jobs import Line
+from timeball.cluster.state.indexes.packed_keys import ended_among
 from timeball.cluster.state.model.events import NO_EVENTS, EventBatch
 from timeball.cluster.state.model.records import Execution, Job, RunDetails
 from timeball.cluster.state.model.sizes import Usage
@@ -127,6 +131,7 @@ FEATURES: Final[Sequence[Feature]] = (
     named_limits.FEATURE,
     notifications.FEATURE,
     outbox.FEATURE,
+    packed_records.FEATURE,
     task_schedules.FEATURE,
     tenant_pauses.FEATURE,
     reactions.FEATURE,
@@ -420,6 +425,7 @@ class StateMachine(StateReader):
                 self.halted = f"entry {index} does not follow entry {previous}"
             except Exception as error:  # noqa: BLE001
                 self.halted = f"entry {index}: {type(error).__name__}: {error}"
+                self._store.packed.is_applying = False
         return ApplyResult(self.halted, [], [])
 
     def _apply(self, index: int, entry: Entry) -> ApplyResult:
@@ -432,6 +438,10 @@ class StateMachine(StateReader):
             return ApplyResult(self.halted, [], [])
         previous = store.applied_index
         store.begin_entry(index, entry.log_time_ms)
+        packed = store.packed
+        packed.is_applying = True
+        if packed.changed:
+            packed.changed.clear()
         results = [_RULES[type(operation)](store, operation) for operation in entry.operations]
         if store.durable.left_over:
             pass_on_unread(store)  # before any later work takes the entry's job ids
@@ -453,6 +463,9 @@ class StateMachine(StateReader):
         if store.workflows.ended_runs:
             scheduled.restore_unused_steps(store)  # those made dead for a replay that never started
         trim(store)  # retention comes last, and removes more the more the entry has touched
+        if packed.looked_up:
+            packing.pack_looked_up(store)
+        packed.is_applying = False
         # By position, because a dataclass's constructor is interpreted, and keywords cost there.
         return ApplyResult(
             None,  # halt
@@ -505,6 +518,18 @@ class StateMachine(StateReader):
     ) -> bool:
         """Return whether `waiting` cannot go on before `other` does."""
         return deadlocks.is_stuck_behind(self._store, waiting, other, polled)
+
+    def may_pack(self, execution: Execution) -> bool:
+        return packing.may_pack(self._store, execution)
+
+    def room_to_unpack(self, line: Line) -> int:
+        return packing.room_to_unpack(self._store, line)
+
+    def ended_keys(self, start: bytes, limit: int, now_ms: int) -> tuple[list[bytes], bytes]:
+        """Return those of `limit` packed keys that a sweep would remove, and the next `start`."""
+        heads, following = self.keys.packed.page(start, limit)
+        default_ms, max_ms = key_limits_ms(self._store)
+        return ended_among(heads, now_ms, default_ms, max_ms), following
 
     def has_room_for_version(self) -> bool:
         """Return whether the name of another version of an app can be recorded."""
@@ -606,6 +631,8 @@ class StateMachine(StateReader):
         previous = self._store
         # The reader's public attributes refer to parts of the store, so they are all bound again.
         self._expose(store)
+        if store.packed.lines:
+            packing.follow_lookups(store)
         self.halted = None  # nothing remains of the state that may have diverged
         return previous
 

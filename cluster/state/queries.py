@@ -3,19 +3,24 @@
 A cursor is the position of the last record seen in a fixed order, so concurrent inserts and deletes
 neither repeat nor hide other records. One call scans a bounded number of records: a page may be
 short or empty and still have a next page.
+
+A packed job is returned as a copy, which later entries do not change.
 """
 
 # Compiled with mypyc.
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from heapq import merge
 from itertools import chain, groupby, islice
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.indexes import continued
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey
+from timeball.cluster.state.indexes.packed_jobs import PackedJob
 from timeball.cluster.state.model.counts import ConfiguredQueue, QueueCounts
 from timeball.cluster.state.model.dead_reasons import matches_reason
 from timeball.cluster.state.model.events import error_type_of
@@ -147,7 +152,8 @@ class StateReader:
         self.owed_reactions: Collection[object] = store.owed_reactions
         """The reactions to endings that have no job yet."""
         self.pending = store.pending
-        """Every scheduled execution by its due time."""
+        """Every scheduled execution by its due time, except those in `packed`."""
+        self.packed = store.packed
         self.deadlines = store.deadlines
         """The executions that will be cancelled unless they end in time."""
         self.timetables = store.timetables
@@ -270,6 +276,14 @@ class StateReader:
         """Return a job by id; None if it never existed or retention has removed it."""
         return self._store.jobs.get(job_id)
 
+    def job_object(self, job_id: int) -> Job | None:
+        """Like `job`, but return None for a packed job."""
+        return self._store.jobs.get_object(job_id)
+
+    def job_objects(self, start: int, limit: int) -> list[Job]:
+        """Return the first jobs from this id on that are not packed."""
+        return list(islice(self._store.jobs.oldest_first(start), limit))
+
     def named(self, name: str) -> Job | None:
         """Return the recurring job with this name; None once its timetable has ended."""
         return self._store.names.get(name)
@@ -329,6 +343,25 @@ class StateReader:
         """Return the first `limit` API keys whose names sort after `after`."""
         return self._store.api_keys.after(after, limit)
 
+    def _newest_first(self, upto: int | None) -> Iterable[Job | PackedJob]:
+        objects: Iterable[Job | PackedJob] = self._store.jobs.newest_first(upto)
+        if not self.packed.count:
+            return objects
+        return merge(objects, self.packed.newest_first(upto), key=attrgetter("id"), reverse=True)
+
+    def _oldest_first(self, start: int, limit: int) -> Iterable[Job]:
+        """Yield jobs by ascending id. It is complete only for the first `limit` of them."""
+        objects = self._store.jobs.oldest_first(start)
+        if not self.packed.count:
+            return objects
+        copies = map(self._copy_of, self.packed.ids_from(start, limit))
+        return merge(objects, copies, key=attrgetter("id"))
+
+    def _copy_of(self, job_id: int) -> Job:
+        job = self.packed.copy_of(job_id)
+        assert job is not None
+        return job
+
     def list_jobs(
         self,
         *,
@@ -346,19 +379,23 @@ class StateReader:
 
         # Only one nested function: when compiled, two that refer to each other would leave a
         # reference cycle behind on every call.
-        def found() -> Iterator[tuple[Job, int, bool]]:
-            for job in self._store.jobs.newest_first(upto):
-                if job.created_ms < created.from_ms:
+        def found() -> Iterator[tuple[int, Job | None]]:
+            for one in self._newest_first(upto):
+                if one.created_ms < created.from_ms:
                     return  # ids and log time rise together
+                # A copy takes twenty times as long as this test, so only a match gets one.
+                job = one if isinstance(one, Job) else one.line.model
                 wanted = (
                     (queue is None or job.queue == queue)
                     and (visible is None or is_visible(job, visible))
                     and (state is None or job.state is state)
                     and (tag is None or tag in job.options.tags)
                     and (task is None or task == job.options.task)
-                    and created.holds(job.created_ms)
+                    and created.holds(one.created_ms)
                 )
-                yield job, job.id, wanted
+                if wanted and job is not one:
+                    job = self._copy_of(one.id)
+                yield one.id, job if wanted else None
 
         return _page(found(), limit)
 
@@ -376,15 +413,23 @@ class StateReader:
     ) -> Page[Execution, tuple[int, int]]:
         """List executions by descending (job id, nominal time), starting below `after`."""
 
-        def found() -> Iterator[tuple[Execution, tuple[int, int], bool]]:
-            for job in self._store.jobs.newest_first(None if after is None else after[0]):
+        def found() -> Iterator[tuple[tuple[int, int], Execution | None]]:
+            for one in self._newest_first(None if after is None else after[0]):
+                if isinstance(one, Job):
+                    job = one
+                elif _may_match(one, state=state, due=due, queue=queue, task=task, tag=tag):
+                    job = self._copy_of(one.id)
+                else:
+                    if after is None or one.id < after[0]:
+                        yield (one.id, 0), None  # the cursor passes the whole job
+                    continue
                 is_shown = visible is None or is_visible(job, visible)
                 for execution in reversed(self._store.executions_of(job)):
                     place = (job.id, execution.nominal_ms)
                     if after is None or place < after:
                         wanted = state in (None, execution.state) and due.holds(execution.due_ms)
                         wanted = wanted and ran_with(execution, queue, task, tag)
-                        yield execution, place, is_shown and wanted
+                        yield place, execution if is_shown and wanted else None
 
         return _page(found(), limit)
 
@@ -396,7 +441,7 @@ class StateReader:
         It examines up to `limit` records, whether or not they have finished.
         """
         items: list[Execution] = []
-        for job in self._store.jobs.oldest_first(after[0]):
+        for job in self._oldest_first(after[0], limit + 1):
             # A bulk action passes its own id, so that it spares the jobs created after its start.
             if job.id >= before_job:
                 break
@@ -430,7 +475,7 @@ class StateReader:
     ) -> Page[Execution, tuple[int, int]]:
         """List dead executions by descending (time of death, token), starting below `after`."""
 
-        def found() -> Iterator[tuple[Execution, tuple[int, int], bool]]:
+        def found() -> Iterator[tuple[tuple[int, int], Execution | None]]:
             # `store.dead` is ordered by log time; sort only within one millisecond.
             for ended_ms, dead in groupby(
                 reversed(self._store.dead), key=lambda one: one.finished_ms
@@ -442,7 +487,7 @@ class StateReader:
                 for execution in sorted(dead, key=lambda one: one.token, reverse=True):
                     place = (ended_ms, execution.token)
                     if after is None or place < after:
-                        yield execution, place, wanted.admits(execution)
+                        yield place, execution if wanted.admits(execution) else None
 
         return _page(found(), limit)
 
@@ -453,21 +498,40 @@ class StateReader:
         return _executions_among(chain(list(self._store.dead), iter(self._store.finished)))
 
 
+def _may_match(
+    packed: PackedJob,
+    state: ExecutionState | None,
+    due: Span,
+    queue: str | None,
+    task: str | None,
+    tag: str | None,
+) -> bool:
+    model = packed.line.model
+    return (
+        state in (None, ExecutionState.SCHEDULED)
+        and due.holds(packed.due_ms)
+        and queue in (None, model.queue)
+        and task in (None, model.options.task)
+        and (tag is None or tag in model.options.tags)
+    )
+
+
 def _executions_among(records: Iterable[object]) -> Iterator[Execution]:
     for record in records:
         if isinstance(record, Execution):
             yield record
 
 
-def _page[R, C](found: Iterable[tuple[R, C, bool]], limit: int) -> Page[R, C]:
+def _page[R, C](found: Iterable[tuple[C, R | None]], limit: int) -> Page[R, C]:
+    """`found` has the place of each record that is scanned, and the record if it matches."""
     assert limit >= 1
     items: list[R] = []
     cursor: C | None = None
-    for looked_at, (record, place, wanted) in enumerate(found):
+    for looked_at, (place, record) in enumerate(found):
         if len(items) == limit or looked_at == MAX_SCANNED:
             return Page(items, cursor)
         # The cursor passes records that do not match too, or a rare filter would never advance.
         cursor = place
-        if wanted:
+        if record is not None:
             items.append(record)
     return Page(items, None)

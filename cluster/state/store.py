@@ -32,6 +32,7 @@ from timeball.cluster.state.indexes.key_costs import KeyCosts
 from timeball.cluster.state.indexes.listings import RecurringJobs, SortedNames
 from timeball.cluster.state.indexes.memory import AUDIT_PART, BULK_PART, RULES_PART, MemoryAccount
 from timeball.cluster.state.indexes.named_limits import NamedLimits
+from timeball.cluster.state.indexes.packed_jobs import PackedJobs
 from timeball.cluster.state.indexes.registries import (
     ApiKeys,
     BulkActions,
@@ -152,6 +153,7 @@ class Store:
         self.counters = Counters()
         self.identities = Identities()
         self.jobs = JobMap()
+        self.packed = PackedJobs()
         self.keys = IdempotencyKeys()
         self.requests: DedupCache[RememberedRequest] = DedupCache()
         self.claims: DedupCache[RememberedClaim] = DedupCache()
@@ -213,6 +215,7 @@ class Store:
         self.workflows = Workflows(self.memory)
         # Derived from the records:
         self.pending: TimeBuckets[Execution] = TimeBuckets(_BUCKET_MS)
+        """The scheduled executions, except those in `packed`."""
         self.timetables: TimeBuckets[Job] = TimeBuckets(_BUCKET_MS)
         self.leased: dict[int, Execution] = {}
         """Leased and running executions by token, that is, in the order of their grants."""
@@ -503,7 +506,7 @@ class Store:
     @property
     def backlog(self) -> int:
         """What `max_pending` limits: scheduled executions, and steps that workflows hold."""
-        return len(self.pending) + self.workflows.held
+        return len(self.pending) + self.packed.count + self.workflows.held
 
     def number_occurrence(self) -> int:
         """Allocate a sequence number for an occurrence of a recurring job.

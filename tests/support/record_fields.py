@@ -16,6 +16,7 @@ from timeball.cluster.state.apply.reactions import owe
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
+from timeball.cluster.state.indexes.pages import Pages
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Runs
 from timeball.cluster.state.schema.api_keys import ApiKey
@@ -69,6 +70,8 @@ from timeball.cluster.state.schema.operations import (
     InstructWorker,
     Lead,
     LetThrough,
+    PackJobs,
+    PackKeys,
     PutJob,
     RaiseBarrier,
     RecordKeyUse,
@@ -86,6 +89,7 @@ from timeball.cluster.state.schema.operations import (
     Success,
     Suspend,
     TriggerJob,
+    UnpackJobs,
     UpdateJob,
     UseStores,
     WriteCheckpoints,
@@ -103,7 +107,8 @@ CONTENTS = {
     Fifo: iter,
     Runs: lambda runs: [(one.nominal_ms, one) for one in runs.values()],
     JobMap: JobMap.newest_first,
-    IdempotencyKeys: lambda keys: [*keys, keys._of_jobs],
+    IdempotencyKeys: lambda keys: [*keys, keys._of_jobs, keys.packed],
+    Pages: lambda pages: list(pages.read()),
 }
 """Collections whose internals depend on their past, and how to read their items."""
 SAMPLED_LEVEL = 10  # a released one, so that its entries stay as they are
@@ -121,6 +126,8 @@ NOT_IN_SNAPSHOTS = fields(
     " deleted_runs scope full_in_archive _next_job _next_token _next_occurrence",
     Workflows="views stopping ended_runs _oldest",
     QueueCounts="leased_by_key leased_to_workflows idle key_size",
+    PackedJobs="was_used is_applying looked_up changed",
+    Line="known_first_ms model",  # `name` has the settings, and `test_packing_model` tries each
     RecurringJobs="_bounds defined changes",
     TaskDeclarations="changes",
     Declarations="_by_module",
@@ -274,8 +281,20 @@ def sample_states():
     busy.apply(SetTenantPaused("acme", True))
     busy.apply(Audited("app", "signIn", note=AuditNote(note.retention)))
     others = [durable_state(), limited_state(), requests_state(), copies_state(), erased_state()]
-    others += [shares_state(), scheduled_state(), backfilled_state()]
+    others += [packed_state(), shares_state(), scheduled_state(), backfilled_state()]
     return [*machines, driver.machine, busy.machine, dead_holder_state(), *others, restored_state()]
+
+
+def packed_state():
+    """Two lines, jobs that are out, and packed keys of both scopes."""
+    driver = Driver()
+    for count, queue in enumerate("pq", 3):
+        rule = KeyRule(within_queue=queue == "p")
+        jobs = [NewJob(queue, b"", idempotency_key=f"k{n}", key_rule=rule) for n in range(count)]
+        created = driver.apply(CreateJobs("", jobs)).jobs
+        driver.apply(PackJobs([one.job for one in created]), PackKeys(count))
+    driver.apply(UnpackJobs(1, driver.now_ms, 1))
+    return driver.machine
 
 
 def scheduled_state():

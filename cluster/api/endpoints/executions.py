@@ -162,7 +162,7 @@ async def _executions_of(
     """
     status = None
     # The archive has only ended executions, and adds nothing to a one-time job that is in memory.
-    in_memory = job.recurrence is None and call.services.state.job(job.id) is job
+    in_memory = job.recurrence is None and call.services.state.job(job.id) is not None
     if not in_memory and (state is None or state in messages.ENDED):
         before_ms = None
         if after is not None and after[0] == job.id:

@@ -61,6 +61,10 @@ async def _count_jobs(call: ApiCall) -> tuple[Counter[str], Counter[str]]:
     now_ms = services.now_ms()
     waiting = Counter[str]()
     running = Counter[str]()
+    packed = services.state.packed
+    for line in packed.lines.values():
+        if call.may_see(line.model) and (count := packed.due_count(line, now_ms)):
+            waiting[line.model.tenant] += count
     due = chain.from_iterable(bucket for _, bucket in services.state.pending.upto(now_ms))
     leased = iter(list(services.state.leased.values()))
     for counts, executions in ((waiting, due), (running, leased)):

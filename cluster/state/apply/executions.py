@@ -7,7 +7,7 @@ The rules of the operations decide which move to make. They change an execution'
 
 from typing import Final
 
-from timeball.cluster.state.apply import notification_counts, reactions, run_definitions
+from timeball.cluster.state.apply import notification_counts, packing, reactions, run_definitions
 from timeball.cluster.state.apply.durable import endings, idle, replies, successors, tables, waiters
 from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.indexes.key_holders import DeadHold
@@ -235,6 +235,8 @@ def finish(
             successors.leave_unread(store, execution)
     if store.deadlines.times:
         store.deadlines.discard(execution)
+    if store.packed.out:
+        packing.stop_counting(store, job)
     if execution.cancel_requested and target is _SUCCEEDED and execution.reason in OVERDUE_REASONS:
         execution.reason = ""  # it has finished before it could be stopped
     _leave(store, execution, counts)

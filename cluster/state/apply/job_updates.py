@@ -229,6 +229,12 @@ def _refusal_of_growth(
         options,
         change.timetable or job.timetable,
     )
+    if job.executions in store.packed.looked_up:
+        before = job.priority, job.retry, job.timeout_ms, job.tenant, job.options
+        settings = definition.priority, definition.retry, definition.timeout_ms
+        if (*settings, _tenant(job, change), options) != before:
+            # It leaves its line, and so may stay an object. Its lookup has counted that already.
+            size = max(size, job.size + 1)
     # An edit that does not grow the job is allowed even in a full queue.
     return budget.refusal(store, job.queue, 0, size - job.size) if size > job.size else None
 

@@ -115,6 +115,13 @@ def _can_cut_keys_short(store: Store, now_ms: int) -> bool:
     return store.keys.has_overlong(now_ms, default_ms, store.settings.idempotency_max_window_ms)
 
 
+def key_limits_ms(store: Store) -> tuple[int, int]:
+    """Return how long packed keys may stay with the default window, and with their own."""
+    if not _are_keys_in_the_way(store):
+        return MAX_SETTING, MAX_SETTING
+    return store.settings.idempotency_window_ms, store.settings.idempotency_max_window_ms
+
+
 def _requests_needed_ms(store: Store, now_ms: int) -> int:
     """Return the time after which request ids must stay, because their clients may retry."""
     # Writes such as a cancel are never refused, so only this bounds their receipts.

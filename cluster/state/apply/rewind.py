@@ -61,6 +61,13 @@ def rewind_log_time(store: Store, operation: RewindLogTime) -> int:
     return from_ms - now_ms
 
 
+def rewind_one_shot(store: Store, job: Job, from_ms: int) -> None:
+    """Repair a job that was packed. Doing so twice changes nothing more."""
+    for execution in store.executions_of(job):
+        _rewind_execution(store, execution, from_ms)
+    job.rewind(store.log_time_ms)
+
+
 def _rewind_execution(store: Store, execution: Execution, from_ms: int) -> None:
     now_ms = store.log_time_ms
     job = execution.job

@@ -20,7 +20,7 @@ def free_key_of_job(store: Store, execution: Execution) -> None:
     # With a reason, such as a missed deadline, the job has failed. It then keeps its key.
     if execution.state is ExecutionState.CANCELLED and not execution.reason:
         if _is_unstarted(execution):
-            _free(store, job.id)
+            _free(store, job.id, job.idempotency_key)
 
 
 def free_key_of_workflow(store: Store, workflow: Workflow) -> None:
@@ -32,7 +32,7 @@ def free_key_of_workflow(store: Store, workflow: Workflow) -> None:
         job = store.jobs.get(job_id) if job_id else None
         if job is not None and not all(map(_is_unstarted, store.executions_of(job))):
             return
-    _free(store, workflow.id)
+    _free(store, workflow.id, "")
 
 
 def _is_unstarted(execution: Execution) -> bool:
@@ -42,9 +42,11 @@ def _is_unstarted(execution: Execution) -> bool:
     return all(attempt.outcome is Outcome.RELEASED for attempt in execution.attempts)
 
 
-def _free(store: Store, key_id: int) -> None:
+def _free(store: Store, key_id: int, text: str) -> None:
     key = store.keys.with_id(key_id) if store.level >= UNUSED_KEYS else None
     if key is not None:
         if store.dump is not None:
             store.dump.keep_key(key)
         key.end_window()
+    elif store.keys.packed.size:
+        store.keys.free_packed(key_id, text)

@@ -330,7 +330,7 @@ def _has_capacity(store: Store, jobs: list[Job]) -> bool:
     """Whether the cluster has room. One operation may exceed `max_pending` by its own letters."""
     new_queues = {job.queue for job in jobs if job.queue not in store.queues}
     return (
-        len(store.pending) < store.settings.max_pending
+        len(store.pending) + store.packed.count < store.settings.max_pending
         and len(store.queues) + len(new_queues) <= max_queues(store.level)
         and all(
             store.queues[job.queue].can_add_requirements(job.options.requires, store.level)

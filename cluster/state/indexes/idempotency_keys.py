@@ -8,12 +8,16 @@ window, but lookups treat it as expired at the exact time. The lookup table is s
 
 A key held until its job ends is released with the job. It is still stored with the job afterwards,
 because replaying a dead letter must hold it again.
+
+When keys take much memory, the leader has the oldest ones *packed*. So a packed key is older than
+every object with a window, and a lookup tries the objects first. Packed keys are not in the order
+of their expiry, so the leader searches for those that have ended.
 """
 
 # Compiled with mypyc.
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 from itertools import chain
 from typing import Final
@@ -21,7 +25,9 @@ from zlib import crc32
 
 from mypy_extensions import mypyc_attr
 
+from timeball.cluster.state.indexes import packed_keys
 from timeball.cluster.state.indexes.fifo import Fifo
+from timeball.cluster.state.indexes.packed_keys import DIGEST_BYTES, PackedKey, PackedKeys
 from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.model.sizes import string_bytes
@@ -183,10 +189,11 @@ class IdempotencyKeys:
         """Keys with a window whose name a job holds until its end. They count again after it."""
         self.of_deleted: dict[int, IdempotencyKey] = {}
         """By job id, the kept keys of the jobs that this entry has deleted, for the archive."""
+        self.packed = PackedKeys()
         self.windowed = 0
-        """How many keys with a window are in memory."""
+        """How many keys with a window are objects."""
         self.size = 0
-        """Their bytes. The other keys count as part of their jobs."""
+        """Their bytes, and those of the packed keys. The other keys count as part of their jobs."""
         self.size_by_queue: dict[str, int] = {}
         self.held = 0
         """How many keys are held until their job ends."""
@@ -196,19 +203,23 @@ class IdempotencyKeys:
         """Whether `replace_by_hash` may have been used. It only saves lookups."""
 
     def __iter__(self) -> Iterator[IdempotencyKey]:
-        """Iterate over the current keys with a window: by class, then oldest first."""
+        """Iterate over the current objects with a window: by class, then oldest first."""
         return chain.from_iterable([iter(order) for order in self._orders.values()])
 
     def find(self, name: KeyName, now_ms: int) -> IdempotencyKey | None:
         record = self._shards[hash(name) % _SHARDS].get(name)
         if record is not None and record.holds(now_ms):
             return record
-        if not self.has_hashes:
+        if self.has_hashes:
+            # The key of an erased job is stored only as a hash, and must still recognise a repeat.
+            hashed = _hashed(name)
+            record = self._shards[hash(hashed) % _SHARDS].get(hashed)
+            if record is not None and record.holds(now_ms):
+                return record
+        packed = self.packed.get(_digest(name)) if self.packed.size else None
+        if packed is None or packed.since_ms + packed.window_ms <= now_ms:
             return None
-        # The key of an erased job is stored only as a hash, and must still recognise a repeat.
-        hashed = _hashed(name)
-        record = self._shards[hash(hashed) % _SHARDS].get(hashed)
-        return record if record is not None and record.holds(now_ms) else None
+        return _unpacked(name, packed)
 
     def find_repeated(
         self, name: KeyName, fingerprint: bytes, now_ms: int
@@ -276,11 +287,14 @@ class IdempotencyKeys:
                 steps -= 1
 
     def usual_window_ms(self) -> int:
-        """Return the window of a key in the largest class; 0 if there is no key."""
+        """Return the window of a packed key, or of one in the largest class; 0 without keys."""
+        packed = self.packed.first()
+        if packed is not None:
+            return packed.window_ms
         return max(self._orders.values(), key=len).newest.window_ms if self.windowed else 0
 
     def with_id(self, key_id: int) -> IdempotencyKey | None:
-        """Return the key with a window whose `job` is this id."""
+        """Return the object with a window whose `job` is this id."""
         for order in self._orders.values():
             # Each class is sorted by job id, so an erase needs no further index.
             low = 0
@@ -336,8 +350,11 @@ class IdempotencyKeys:
         return removed
 
     def _forget_oldest(self) -> None:
+        self._forget(self._order_of_oldest())
+
+    def _order_of_oldest(self) -> Fifo[IdempotencyKey]:
         # Job ids rise with the log and are unique, so every node picks the same key.
-        self._forget(min(filter(len, self._orders.values()), key=lambda one: one.oldest.job))
+        return min(filter(len, self._orders.values()), key=lambda one: one.oldest.job)
 
     def _forget(self, order: Fifo[IdempotencyKey]) -> None:
         record = order.take()
@@ -371,6 +388,73 @@ class IdempotencyKeys:
         for shard in self._of_jobs:
             for record in shard.values():
                 record.since_ms = min(record.since_ms, now_ms)
+        if self.packed.size:
+            self._rewind_packed(now_ms)
+
+    # Packed.
+
+    def pack_oldest(self, count: int, now_ms: int) -> int:
+        """Pack up to `count` keys, and return how many. Those that have expired are dropped."""
+        count = max(0, min(count, self.windowed))
+        for _ in range(count):
+            order = self._order_of_oldest()
+            record = order.oldest
+            self._forget(order)
+            digest = _digest(record.name)
+            self._remove_packed(self.packed.get(digest))  # an earlier holder of the name
+            if record.holds(now_ms):
+                self._add_packed(_packed(digest, record))
+        return count
+
+    def sweep(self, digests: Iterable[bytes], now_ms: int, default_ms: int, max_ms: int) -> int:
+        """Remove those packed keys that have expired, or that `cut_short` would remove."""
+        count = 0
+        for digest in digests:
+            record = self.packed.by_digest.get(digest) if len(digest) == DIGEST_BYTES else None
+            if record and packed_keys.ended_among([record[0]], now_ms, default_ms, max_ms):
+                self._remove_packed(self.packed.get(digest))
+                count += 1
+        return count
+
+    def free_packed(self, key_id: int, text: str) -> None:
+        """Free the packed key whose `job` is this id, if any. `text` is that of the job's key."""
+        key = self.packed.scoped_with_id(key_id) or self.packed.get(_digest(text))
+        if key is not None and key.job == key_id and not key.flags & packed_keys.IS_MERGED:
+            self._remove_packed(key)
+
+    def load_owner(self, number: int, queue: str, app: str, size: int) -> bool:
+        """Add an owner of packed keys from a snapshot. Return False if it is invalid."""
+        is_valid = self.packed.load_owner(number, queue, app, size)
+        if is_valid:
+            self._count_packed(queue, size)
+        return is_valid
+
+    def _add_packed(self, key: PackedKey) -> None:
+        self._count_packed(key.queue, self.packed.add(key))
+
+    def _remove_packed(self, key: PackedKey | None) -> None:
+        if key is not None:
+            self._count_packed(key.queue, self.packed.remove(key))
+
+    def _count_packed(self, queue: str, size: int) -> None:
+        self.size += size
+        add_count(self.size_by_queue, queue, size)
+
+    def _rewind_packed(self, now_ms: int) -> None:
+        for shard in self._shards:
+            for name in shard:  # it takes precedence, so an earlier holder must not be revived
+                self._remove_packed(self.packed.get(_digest(name)))
+        start = b""
+        while True:
+            heads, start = self.packed.page(start, 1_000)
+            for digest in packed_keys.stamped_after(heads, now_ms):
+                key = self.packed.get(digest)
+                assert key is not None
+                self._remove_packed(key)
+                key.since_ms = now_ms
+                self._add_packed(key)
+            if not start:
+                return
 
     # Until the job has ended.
 
@@ -422,6 +506,51 @@ class IdempotencyKeys:
 
 def _is_overlong(key: IdempotencyKey, now_ms: int, default_ms: int, max_ms: int) -> bool:
     return key.since_ms + (default_ms if key.has_default_window else max_ms) <= now_ms
+
+
+def _packed(digest: bytes, key: IdempotencyKey) -> PackedKey:
+    flags = packed_keys.HAS_DEFAULT_WINDOW if key.has_default_window else 0
+    if not isinstance(key.name, str):
+        flags |= packed_keys.IS_SCOPED
+    if key.covering_job() != key.job:
+        flags |= packed_keys.IS_MERGED
+    return PackedKey(
+        digest=digest,
+        since_ms=key.since_ms,
+        window_ms=key.window_ms,
+        flags=flags,
+        fingerprint=key.fingerprint,
+        job=key.covering_job(),
+        nominal_ms=key.nominal_ms,
+        tenant_digest=key.tenant_digest(),
+        queue=key.queue,
+        app=key.app(),
+    )
+
+
+def _unpacked(name: KeyName, packed: PackedKey) -> IdempotencyKey:
+    """Return a copy of a packed key."""
+    key = IdempotencyKey(
+        name=name,
+        since_ms=packed.since_ms,
+        fingerprint=packed.fingerprint,
+        job=packed.job,
+        nominal_ms=packed.nominal_ms,
+        window_ms=packed.window_ms,
+        queue=packed.queue,
+        has_default_window=bool(packed.flags & packed_keys.HAS_DEFAULT_WINDOW),
+    )
+    if packed.flags & packed_keys.IS_MERGED:
+        key.job = 0  # its own id only gave it a place among the objects
+        return MergedKey(key, packed.job, packed.app, packed.tenant_digest)
+    return OwnedKey(key, packed.app, packed.tenant_digest)
+
+
+def _digest(name: KeyName) -> bytes:
+    """A key whose text an erase has replaced has the same digest as before."""
+    hashed = _hashed(name)
+    text = hashed if isinstance(hashed, str) else f"{hashed[0]}\0{hashed[1]}"
+    return blake2b(text.encode(errors="replace"), digest_size=DIGEST_BYTES).digest()
 
 
 def _hashed(name: KeyName) -> KeyName:

@@ -8,7 +8,7 @@ the same entry.
 # Compiled with mypyc.
 
 from bisect import bisect_left, insort
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from timeball.cluster.state.model.records import Job
@@ -85,11 +85,19 @@ class JobMap:
         self._entry = -1
         """The entry of the cached row. Consecutive lookups usually hit the same entry."""
         self._cached_row = _Row()
+        self.find_packed: Callable[[int], Job | None] | None = None
+        """Finds a job that is no object; see `apply.packing`. Only `get` knows of those."""
 
     def __len__(self) -> int:
         return self._count
 
     def get(self, job_id: int) -> Job | None:
+        job = self.get_object(job_id)
+        if job is None and self.find_packed is not None:
+            return self.find_packed(job_id)
+        return job
+
+    def get_object(self, job_id: int) -> Job | None:
         entry = job_id >> _ENTRY_BITS
         if entry == self._entry:
             return self._cached_row.get(job_id)

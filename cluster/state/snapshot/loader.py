@@ -123,7 +123,9 @@ class SnapshotLoader(JobLoader):
         if kind == sections.HEADER:
             self._header(content)
         elif kind == sections.END:
-            if content != list(self._counts.values()):
+            # A level gains sections until it is released. They have the highest numbers.
+            lacking = [0] * (len(self._counts) - len(content))
+            if content + lacking != list(self._counts.values()):
                 refuse(f"records are missing: {self._counts} of {content}")
         elif kind not in self._counts:
             refuse(f"feature level {self._store.level} has no chunk of kind {kind}")
@@ -179,6 +181,8 @@ class SnapshotLoader(JobLoader):
         # The state deletes a queue with its last job.
         if not all(counts.jobs for counts in store.queues.values()):
             refuse("a queue has no jobs")
+        if not (store.packed.is_complete() and store.keys.packed.is_complete()):
+            refuse("packed jobs or keys do not match their counts")
         for job in self._recurring:
             self._check_whole(job)
             store.index_round(job)
@@ -372,6 +376,7 @@ def dismantle(store: Store) -> Iterator[None]:
     garbage collector cannot see.
     """
     number = 0
+    store.jobs.find_packed = None
     for shard in store.jobs.shards():
         for entry in store.jobs.entries_of(shard):
             for job in store.jobs.jobs_of(entry):

@@ -29,6 +29,8 @@ END = 11
 RECEIPTS = 12
 WORKFLOWS = 14
 STAGED_LETTER = 19
+PACKED_JOBS = 102
+"""A feature's section. The writer counts the jobs in it."""
 
 # This is the highest number that MessagePack stores in one byte, which is all that a chunk's head
 # has for the kind.

@@ -34,6 +34,7 @@ from timeball.cluster.state.indexes.idempotency_keys import (
     KeyName,
     MergedKey,
 )
+from timeball.cluster.state.indexes.pages import PageReader
 from timeball.cluster.state.indexes.workflows import WorkflowsView
 from timeball.cluster.state.model.counts import ConfiguredQueue, QueueCounts
 from timeball.cluster.state.model.records import NO_EXECUTIONS, Execution, Job, Runs
@@ -64,8 +65,10 @@ _BINARY_32 = 0xC6
 
 
 def count_jobs(chunk: bytes) -> int:
-    """Return the number of jobs in a chunk of a snapshot, without decoding its records."""
+    """Return the number of jobs in a chunk of a snapshot, without decoding any."""
     _, kind, _, records = CHUNK_HEAD.unpack_from(chunk)
+    if kind == sections.PACKED_JOBS:  # pages are too small to need a `PIECE`
+        return sum([len(lengths) // 2 for _, lengths, _ in msgspec.msgpack.decode(chunk)[1]])
     if kind != sections.JOBS:
         return 0
     return int(records)
@@ -253,6 +256,9 @@ class SnapshotWriter(ChangeListener):
     def close(self) -> None:
         """Stop the snapshot and detach from the store."""
         self._chunks.close()
+        for records in self._after_jobs.values():
+            if isinstance(records, PageReader):
+                records.close()
         if self._workflows in self._store.workflows.views:
             self._store.workflows.views.remove(self._workflows)
         if self._store.dump is self:
@@ -322,7 +328,7 @@ class SnapshotWriter(ChangeListener):
         if self._reading < job_id < self._end:
             kept = self._jobs.setdefault(self._store.jobs.entry_of(job_id), {})
             if job_id not in kept:
-                # A dead letter that returns from the archive has its old id, which is below `_end`.
+                # An unpacked job, or a dead letter from the archive, has an id below `_end`.
                 kept[job_id] = _ABSENT
 
     # Reading.
@@ -369,7 +375,7 @@ class SnapshotWriter(ChangeListener):
         ids = _merged([job.id for job in jobs.jobs_of(entry)], kept)
         del ids[bisect_left(ids, self._end) :]
         for job_id in ids:
-            job = jobs.get(job_id)
+            job = jobs.get_object(job_id)
             record = kept.get(job_id)
             if record is None:
                 assert job is not None, "a job was removed before its record was saved"

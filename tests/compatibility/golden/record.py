@@ -432,6 +432,29 @@ class Recorder:
         for tenant, paused in (("a", True), ("c", True), ("a", False)):
             self.apply(self.entries[-1][0] + 1, [operations.SetTenantPaused(tenant, paused), claim])
 
+    def record_packing(self) -> None:
+        """Append entries that pack jobs and keys, act on some, and leave others packed or out."""
+
+        def append(*batch: operations.Operation) -> None:
+            self.apply(self.entries[-1][0] + 1, list(batch))
+
+        rules = [KeyRule(1_000), KeyRule(9_000), KeyRule(9_000, within_queue=True)]
+        options = Options(task="remind", app="shop")
+        job = NewJob("packed", b"\x01", options=options, tenant="ann")
+        jobs = [
+            msgspec.structs.replace(job, delay_ms=n, idempotency_key=f"p{n}", key_rule=rules[n % 3])
+            for n in range(150)
+        ]
+        append(Lead("a", ClusterSettings()), SetBudget(Budget()), CreateJobs("", jobs))
+        ids = [one.id for one in self.machine.list_jobs(queue="packed", limit=150).items]
+        append(operations.PackJobs(ids), operations.PackKeys(10_000))
+        edit = operations.UpdateJob(ids[0], 0, Change(delay_ms=5_000))
+        append(edit, operations.CancelJobs(ids[1:4]), CreateJobs("", jobs[:5]))
+        self.now_ms += 2_000
+        ended, _ = self.machine.ended_keys(b"", 10_000, self.now_ms)
+        append(operations.SweepKeys(ended), operations.UnpackJobs(0, self.now_ms, 10))
+        assert self.machine.packed.count > len(self.machine.packed.out) >= 10
+
     def record_cluster_pause(self) -> None:
         """Append claims during a pause and after it. It comes last, since it ends paused."""
         pause, resume = operations.SetClusterPaused(True), operations.SetClusterPaused(False)
@@ -1552,6 +1575,7 @@ def main() -> None:
     recorder.record_full_archive()
     recorder.record_dead_holders()
     recorder.record_tenants()
+    recorder.record_packing()
     recorder.record_cluster_pause()
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
     journal.write_text(base64.encodebytes(content).decode("ascii"), "ascii")

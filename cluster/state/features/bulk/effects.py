@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from timeball.cluster.state.apply import budget, cancellation
+from timeball.cluster.state.apply import budget, cancellation, packing
 from timeball.cluster.state.apply.durable import replays
 from timeball.cluster.state.apply.durable.tables import start_deadline, wake
 from timeball.cluster.state.apply.durable_operations import parking
@@ -99,6 +99,7 @@ def move(store: Store, execution: Execution, queue: str, why: str) -> str:
     store.pending.add(execution.due_ms, execution)
     if refusal is not None:
         return obstacles.NO_ROOM
+    packing.stop_counting(store, job)  # its line must not outlast the old queue
     source = store.queues[job.queue]
     target = store.queues.get(queue) or store.add_queue(queue)
     # A debt is what it has stored beyond the limit of the old queue. The new one has room for it.

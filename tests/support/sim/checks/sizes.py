@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+from timeball.cluster.state.apply.packing import LINE_BYTES
 from timeball.cluster.state.indexes.key_costs import key_bytes
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import ExecutionState
@@ -57,6 +58,10 @@ def sizes_add_up(machine: StateMachine) -> bool:
             else:
                 unfinished[job.queue] += size
                 kinds[kind_of(job)] = job
+    for line in store.packed.lines.values():
+        unfinished[line.model.queue] += LINE_BYTES + line.size
+    if any(store.jobs.get_object(one.id) for one in store.packed.newest_first(None)):
+        return False
     keys: Counter[str] = Counter()
     for job in kinds.values() if store.level >= KEY_COSTS else ():  # a golden journal starts lower
         keys[job.queue] += key_bytes(job.partition, job.options)

@@ -10,6 +10,7 @@ from timeball.cluster.state.snapshot import sections
 OF_FEATURES = [section for feature in FEATURES for section in feature.sections]
 NUMBERS = [value for value in vars(sections).values() if isinstance(value, int)]
 NUMBERS += [section.number for section in OF_FEATURES]
+NUMBERS.remove(sections.PACKED_JOBS)  # a feature declares it, and the writer needs its number
 
 
 def test_no_two_snapshot_sections_share_a_number():
