@@ -57,6 +57,7 @@ from timeball.cluster.search.arguments import outline_of
 from timeball.cluster.services.node import all_results
 from timeball.cluster.state.apply.longer_timeouts import next_timeout_ms
 from timeball.cluster.state.apply.overlap import BUFFER_FULL, OVERLAP
+from timeball.cluster.state.model.previous_success import success_before
 from timeball.cluster.state.model.records import Execution, Job, JobState, Runs
 from timeball.cluster.state.model.run_facts import definition_of, options_of
 from timeball.cluster.state.model.scheduled_times import scheduled_of, with_scheduled
@@ -383,7 +384,13 @@ def in_place_of(
     if copy.timeout_ms and not is_pinned:
         timeout_ms = next_timeout_ms(state.declarations.tasks, original)
         copy = replace(copy, timeout_ms=max(copy.timeout_ms, timeout_ms))
-    return with_scheduled(copy, scheduled_of(original), state.level)
+    scheduled = scheduled_of(original)
+    schedule = state.job(original.job.id) if original.job.recurrence is not None else None
+    # A run that was cancelled or skipped before it began has not been given its previous success.
+    if scheduled is not None and schedule is not None and not original.token:
+        previous_ms = success_before(schedule, scheduled.time_ms)
+        scheduled = replace(scheduled, previous_success_ms=previous_ms)
+    return with_scheduled(copy, scheduled, state.level)
 
 
 async def _find_original(call: ApiCall) -> Job:

@@ -60,11 +60,21 @@ def add_success(recurrence: Recurrence, nominal_ms: int) -> None:
 def recall_successes(job: Job, supplied: Sequence[int] = ()) -> None:
     """Add the successes that the job shows, or that the leader supplies, where they are needed."""
     recurrence = job.recurrence
+    assert recurrence is not None
+    recurrence.successes = _needed(recurrence, sorted([*_known_successes(job), *supplied]))
+
+
+def success_before(job: Job, time_ms: int) -> int | None:
+    """Return the previous success that a run of a schedule would get if it began now."""
+    return max([one for one in _known_successes(job) if one < time_ms], default=None)
+
+
+def _known_successes(job: Job) -> list[int]:
+    recurrence = job.recurrence
     executions = job.executions
     assert recurrence is not None
     assert isinstance(executions, Runs)
     known = [time_of(one) for one in executions.values() if one.state is _SUCCEEDED]
-    known += supplied
     if recurrence.backfills is not None:
         known += [time_ms for time_ms, x in recurrence.backfills.ended.items() if x.has_succeeded]
     for outcome in recurrence.history:
@@ -72,7 +82,7 @@ def recall_successes(job: Job, supplied: Sequence[int] = ()) -> None:
             # An entry of the history merges consecutive runs, and keeps only the times at its two
             # ends.
             known += [outcome.first_ms, outcome.last_ms]
-    recurrence.successes = _needed(recurrence, sorted(known + recurrence.successes))
+    return known + recurrence.successes
 
 
 def _needed(recurrence: Recurrence, successes: list[int]) -> list[int]:

@@ -204,6 +204,24 @@ async def test_user_can_edit_arguments_without_seeing_sensitive_ones(tab, client
     assert by_command.payload["args"] == {**args, "order": 3, "card": "new"}
 
 
+async def test_rerun_of_a_run_shows_its_day_in_the_schedules_zone(tab, client, shared_cluster):
+    yearly = Cron("30 0 1 1 *", "Europe/Berlin")
+    job = await client.put_job("ui.new-year", queue="ui-new-year", schedule=yearly)
+    day = {"start": "2024-12-31T00:00:00Z", "until": "2025-01-02T00:00:00Z"}
+    (run,) = (await client.backfill_job(job.job_id, **day)).created
+    await client.cancel_execution(run)
+    await shared_cluster.caught_up()
+    await tab.go(f"executions/{run}")
+    await tab.click("Rerun")
+    await tab.click("Submit job")
+    await tab.shows("Submitted a new job.")
+    await tab.shows("2025-01-01 00:30:00 Europe/Berlin")
+    copy = tab.page.url.rpartition("/")[2]
+    assert copy != run
+    shown = await command(shared_cluster, "execution", "get", copy)
+    assert re.search(r"run for +2025-01-01 00:30", shown)
+
+
 async def test_user_can_create_a_schedule_but_not_replace_one(tab, client, shared_cluster):
     payload = {"task": "ui.digest", "args": {"token": "old"}, "sensitive": ["token"]}
     yearly = Cron("0 3 1 1 *")

@@ -2,7 +2,7 @@
 
 import asyncio
 import re
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 
 import pytest
 
@@ -87,6 +87,57 @@ async def test_the_rerun_that_a_refused_retry_advises_is_for_that_day(timeball_c
         await cluster.advance(days=1)
     # The copy is no success of the schedule, whose next run follows that of the 1st.
     assert seen == [(None, 28), (28, 29), (29, 30), (30, 1), (28, 29), (1, 2)]
+
+
+async def test_the_rerun_of_a_run_that_never_began_follows_the_success_before_it(timeball_cluster):
+    cluster, app, seen = timeball_cluster, App("etl"), []
+
+    @app.task(name="nightly", schedule=NIGHTLY)
+    async def nightly() -> None:
+        seen.append(period())
+
+    client = cluster.client()
+    async with worker(cluster, nightly):
+        await cluster.advance(days=1)
+    await cluster.advance(days=1)
+    missed = await of_the_29th(client, "nightly")
+    await client.cancel_execution(missed.execution_id)
+    async with worker(cluster, nightly):
+        await cluster.advance(days=2)
+        await client.rerun(missed.execution_id)
+        await cluster.advance(minutes=1)
+    assert seen == [(None, 28), (28, 30), (30, 1), (28, 29)]
+
+
+async def test_children_steps_and_copies_of_a_repeat_are_for_its_day(timeball_cluster):
+    cluster, app, seen, endings = timeball_cluster, App("etl"), [], []
+
+    @app.task
+    async def report(ending: Ending) -> None:
+        endings.append(ending.scheduled_at)
+
+    @app.task
+    async def load() -> None:
+        seen.append(period())
+
+    @app.task(name="nightly", schedule=NIGHTLY, on_end=report)
+    async def nightly() -> None:
+        await current_execution().call("load", load.step())
+        current_execution().add_steps(load.step())
+
+    client, day = cluster.client(), date(2026, 11, 29)
+    async with worker(cluster, nightly, load, report):
+        await cluster.advance(days=4)
+        job_id = (await of_the_29th(client, "nightly")).job_id
+        seen.clear()
+        endings.clear()
+        (repeat,) = (await client.backfill_job(job_id, start=day, until=day, again=True)).created
+        await cluster.advance(minutes=1)
+        await client.rerun(repeat)
+        await client.continue_execution(repeat, from_checkpoint="load")
+        await cluster.advance(minutes=1)
+    assert seen == [(28, 29)] * 6
+    assert endings == [datetime.fromisoformat(THE_29TH)] * 3
 
 
 def test_an_enqueued_job_and_a_copy_of_the_schedule_have_their_own_time(timeball_recording):
@@ -197,5 +248,11 @@ async def test_a_command_gets_the_day_of_a_run_in_the_archive(history_nodes):  #
     await asyncio.sleep(1)
     await client.rerun(copy.job_id)
     await client.continue_execution(second)
-    await claim()
+    await client.complete([Success(*await claim()) for _ in range(2)])
+    span = {"start": int(until_ms), "until": int(until_ms)}
+    (repeat,) = (await client.backfill_job(second.partition("-")[0], **span, again=True)).created
+    await client.complete([Success(*await claim())])
+    await asyncio.sleep(1)
+    assert not nodes.in_memory(repeat)
+    await client.rerun(repeat)
     await claim()
