@@ -128,6 +128,12 @@ class Scene:
         await self.post(f"jobs/{(job := await self.schedule())}/skip")
         return job
 
+    async def backfilled_schedule(self):
+        job = await self.schedule()
+        await self.post(f"jobs/{job}/backfill", start="2020-01-01", until="2020-01-01")
+        await self.report("complete", await self.claim())
+        return job
+
     async def triggered(self):
         return (await self.post(f"jobs/{await self.schedule()}/trigger"))["execution_id"]
 
@@ -291,6 +297,9 @@ ACTIONS = (
     Action("schedules/schedule: Backfill", S.schedule, SCHEDULE, "Backfill > Backfill",
            "Started 1 run.", "Started nothing. 1 run already existed.",
            {"From": "2020-01-01", "Until": "2020-01-01"}, adds=1),
+    Action("schedules/backfill: verb", S.backfilled_schedule, SCHEDULE,
+           "Run again 2020-01-01 00:00:00 > Run again",
+           "Started 1 run.", "Started nothing. 1 run already existed.", adds=1),
     Action("schedules/schedule: Edit", S.schedule, SCHEDULE, "Edit schedule > Save",
            "Saved schedule", "was 0 0 1 1 *, is now 0 0 2 1 *", {"Expression": "0 0 2 1 *"}),
     Action("schedules/schedule: Edit", S.schedule, SCHEDULE, "Edit arguments > Save", "Saved",

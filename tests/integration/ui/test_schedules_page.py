@@ -7,7 +7,7 @@ import pytest_asyncio
 from playwright.async_api import expect
 
 from support.api_keys import DEVELOPER, READER
-from timeball.client import App, Cron, Every, use_client
+from timeball.client import App, Cron, Every, messages, use_client
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -106,3 +106,28 @@ async def test_declared_schedule_has_one_zone_and_says_how_long_an_edit_lasts(ad
     await expect(admin.page.get_by_role("region", name="Next runs")).to_contain_text("03:00:00")
     await admin.click("Edit schedule")
     await admin.shows("Your change stays until a deploy changes this schedule's code.")
+
+
+async def test_days_are_backfilled_shown_and_run_again_in_the_schedules_zone(
+    open_tab, cluster, client
+):
+    nightly = Cron("30 0 * * *", "Asia/Tokyo", overlap="skip")
+    job = (await client.put_job("nightly", queue="etl", schedule=nightly)).job_id
+    tab = await open_tab(cluster.urls[0], DEVELOPER.secret)
+    await tab.go(f"schedules/{job}")
+    await tab.click("Backfill")
+    dialog = tab.page.get_by_role("dialog")
+    for label, value in {"From": "2020-01-05", "Until": "2020-01-07", "Runs at once": "2"}.items():
+        await dialog.get_by_label(label, exact=True).fill(value)
+    await dialog.get_by_role("button", name="Backfill").click()
+    await tab.shows("Started 3 runs.")
+    claimed = await client.claim(queue="etl", worker="w", max_executions=3, wait_ms=5_000)
+    first, second = sorted(claimed.executions, key=lambda one: one.nominal_ms)
+    await client.complete([messages.Success(first.execution_id, first.token)])
+    await client.fail([messages.Failure(second.execution_id, second.token, non_retryable=True)])
+    rows = tab.page.get_by_role("table", name="Recent runs").get_by_role("row")
+    await expect(rows.filter(has_text="2020-01-06 00:30:00")).to_contain_text("dead")
+    await tab.click("Run again 2020-01-06 00:30:00")
+    await dialog.get_by_role("button", name="Run again").click()
+    await expect(rows.filter(has_text="2020-01-06 00:30:00")).to_contain_text("scheduled")
+    await client.cancel(job)

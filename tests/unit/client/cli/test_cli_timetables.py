@@ -246,6 +246,19 @@ def test_explain_command_shows_status_history_and_upcoming_runs(kit) -> None:
     assert [line.split()[4] for line in coming.splitlines() if line[0] == "2"] == ["yes", "no"]
 
 
+def test_backfill_command_sends_dates_and_options(kit) -> None:
+    answer = {"job_id": "7", "created": [], "existing": []}
+    words = ["--start", "2027-01-05", "--until", "2027-01-09", "--again", "--at-once", "3"]
+    _, [seen] = answered(kit, "/v1/jobs/7/backfill", answer, "job", "backfill", "7", *words)
+    assert seen.body == {"start": "2027-01-05", "until": "2027-01-09", "again": True, "at_once": 3}
+
+
+def test_explain_command_shows_past_times_in_the_schedules_zone(kit) -> None:
+    answer = {**EXPLAINED, "time_zone": "America/New_York"}
+    result, _ = answered(kit, "/v1/jobs/7/explain", answer, "job", "explain", "7")
+    assert "2026-02-27 19:00:00 America/New_York" in result.stdout
+
+
 def test_explain_command_handles_a_job_without_history_or_upcoming_runs(kit) -> None:
     answer = {**EXPLAINED, "past": [], "next": []}
     result, _ = answered(kit, "/v1/jobs/7/explain", answer, "job", "explain", "7")

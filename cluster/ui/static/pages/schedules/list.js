@@ -129,7 +129,7 @@ function ScheduleTable({ schedules }) {
       title: "Recent runs",
       kind: "roomy",
       cell: ({ recent, job: { schedule } }) =>
-        outcomeStrip(recent, "time_zone" in schedule ? schedule.time_zone : null),
+        outcomeStrip(recent, schedule && "time_zone" in schedule ? schedule.time_zone : null),
     },
     {
       title: "Next run",
