@@ -16,18 +16,17 @@ from contextlib import aclosing
 from contextvars import ContextVar
 from dataclasses import dataclass
 from types import SimpleNamespace
-from typing import Any, Literal, NamedTuple, cast, get_args, get_type_hints
+from typing import Any, Literal, cast, get_args, get_type_hints
 
 from timeball.client.api import call_deadline
+from timeball.client.api.running_job import Read as Read
+from timeball.client.api.running_job import Send, calling_job
 from timeball.client.definitions.times import Duration
 from timeball.client.errors import Conflict, NotFound
-from timeball.client.runtime.running import EXECUTION, STARTERS, calling_execution
+from timeball.client.runtime.running import EXECUTION, STARTERS, RunningExecution
 from timeball.client.transport.scopes import ContextValue
 
-Send = Callable[[Sequence[Any], Mapping[str, Any]], Awaitable[Any]]
-"""Makes a call with these positional and keyword arguments."""
-
-LOGGED: ContextVar[Any] = ContextVar("timeball_logged", default=None)
+LOGGED: ContextVar[RunningExecution | None] = ContextVar("timeball_logged", default=None)
 """The execution whose log has already seen the current call."""
 BY_HANDLE: ContextVar[bool] = ContextVar("timeball_by_handle", default=False)
 """Whether a handle makes the current call, as opposed to a task that looks a job up by its id."""
@@ -39,20 +38,6 @@ _READS_BY_ID: set[str] = set()
 
 class JobExpired(NotFound, Conflict):
     """A job that the run has known is gone. It is a `Conflict` too, as any ended job causes."""
-
-
-class Read(NamedTuple):
-    """A question about a job, a workflow or a bulk action, and the type of its answer."""
-
-    id: str
-    what: str
-    kind: Any
-    is_constant: bool = False
-
-    @property
-    def key(self) -> str:
-        """Identifies it in a stored log."""
-        return f"{self.id} {self.what}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -122,7 +107,7 @@ def logged[Method: Callable[..., Any]](method: Method) -> Method:
 
     @functools.wraps(method)
     async def call(owner: object, /, *args: Any, **kwargs: Any) -> Any:
-        if calling_execution() is None and not STARTERS:
+        if calling_job() is None and not STARTERS:
             return await method(owner, *args, **kwargs)
 
         def send(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -166,9 +151,9 @@ def id_in(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
 
 def _read_of(method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Read | None:
     """Return None unless a task reads by id. Its own execution cannot expire."""
-    if method not in _READS_BY_ID or (context := calling_execution()) is None:
+    if method not in _READS_BY_ID or (context := calling_job()) is None:
         return None
-    if (given := id_in(args, kwargs)) in ("", context.execution_id):
+    if (given := id_in(args, kwargs)) in ("", context.delivery.execution_id):
         return None
     others = sorted(x for x in kwargs.items() if x[0] not in (*_IDS, *_MANNERS))
     return Read(given, f"{method}{[*args[1:], *others]!a}", result_type(method))
@@ -176,7 +161,7 @@ def _read_of(method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Rea
 
 async def remembered[T](read: Read, send: Callable[[], Awaitable[T]]) -> T:
     """Return what `send` returns, or has returned in an earlier run if its job has expired."""
-    if (context := calling_execution()) is None:
+    if (context := calling_job()) is None:
         return await send()
     return cast("T", await context.enqueues().reads().read(read, send))
 
@@ -197,24 +182,24 @@ async def is_own(given: str, owner: str, check: Callable[[], Awaitable[bool]]) -
 
 def was_own(given: str, owner_prefix: str) -> bool:
     """Whether `is_own` was true in an earlier run of the calling execution, for such an owner."""
-    if (context := calling_execution()) is None:
+    if (context := calling_job()) is None:
         return False
     key = Read(given, f"of {owner_prefix}", bool).key
-    return bool(context.enqueues().reads().has_affirmed(key))
+    return context.enqueues().reads().has_affirmed(key)
 
 
 def items_through_log(
     method: str, args: Sequence[Any], kwargs: Mapping[str, Any], items: AsyncGenerator[Any]
 ) -> AsyncGenerator[Any]:
     """Like `through_log`, for an iterator. The caller closes both."""
-    if read := _read_of(method, args, kwargs):
-        items = calling_execution().enqueues().reads().iterate(read, items)
+    if (read := _read_of(method, args, kwargs)) and (context := calling_job()):
+        items = context.enqueues().reads().iterate(read, items)
     return items
 
 
 async def as_logged[T](send: Callable[[], Awaitable[T]]) -> T:
     """Make a call whose parts the running execution does not log again."""
-    with ContextValue(LOGGED, calling_execution()):
+    with ContextValue(LOGGED, calling_job()):
         return await send()
 
 
@@ -232,7 +217,7 @@ async def through_log(
     """
     if read := _read_of(method, args, kwargs):
         return await remembered(read, lambda: send(args, kwargs))
-    context = calling_execution()
+    context = calling_job()
     if context is None and of(method).logged:
         # A replay starts a handler's thread again, so that thread's changes are in its log.
         starter = STARTERS.get(threading.current_thread(), lambda: None)()
@@ -262,7 +247,7 @@ async def change_found[T](
     A replay recognises the change by that id, although the name in `subject` may now have another
     one, or none. The stored log depends on `subject`.
     """
-    context = calling_execution()
+    context = calling_job()
     if context is None or LOGGED.get() is context:
         return await change(await find())
-    return cast("T", await context.enqueues().change_found(subject, find, change))
+    return await context.enqueues().change_found(subject, find, change)

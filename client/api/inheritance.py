@@ -10,11 +10,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from timeball.client.api.running_job import RunningJob, calling_job
 from timeball.client.messages import UNSTATED, NewJob, Recurring, inheritable
-from timeball.client.runtime.running import calling_execution
 
 
-def passed_on(running: Any) -> dict[str, Any]:
+def passed_on(running: RunningJob) -> dict[str, Any]:
     """Return an execution's values, without defaults. A batch has those that its jobs share."""
     jobs = (running,) if running in running.batch else running.batch
     values = {}
@@ -27,7 +27,7 @@ def passed_on(running: Any) -> dict[str, Any]:
 
 def inherited_values() -> dict[str, Any]:
     """Return what the running job, if there is one, passes on."""
-    if (running := calling_execution()) is None:
+    if (running := calling_job()) is None:
         return {}
     values = passed_on(running)
     key = values.get("partition_key")
@@ -56,7 +56,7 @@ def with_derived(options: Mapping[str, Any], values: Mapping[str, Any]) -> Mappi
 
 def inheriting[Job: NewJob](job: Job) -> Job:
     """Like `with_inherited`, for a job that no task has made. A default counts as not stated."""
-    if calling_execution() is None:
+    if calling_job() is None:
         return job
     stated = {k: getattr(job, k) for k, default in UNSTATED.items() if getattr(job, k) != default}
     others = {"schedule": job.schedule, "hold_key": job.hold_key, "derived": job.derived}

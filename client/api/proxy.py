@@ -20,9 +20,10 @@ from timeball.client.api.base import Forwarder, Origin
 from timeball.client.api.blocking_waits import HOLDS_WORKER_LOOP, is_in_worker_loop
 from timeball.client.api.client import Client
 from timeball.client.api.facts import LOGGED, items_through_log, through_log
+from timeball.client.api.running_job import calling_job
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.api.task_waits import WAITER
-from timeball.client.runtime.running import WATCH, calling_execution, result_of, watching
+from timeball.client.runtime.running import WATCH, result_of, watching
 from timeball.client.transport.http1 import ClientClosed
 from timeball.client.transport.scopes import ContextValue, can_wait_for, current_loop
 
@@ -72,6 +73,10 @@ class ProxyTarget:
         self._iterators: dict[int, AsyncGenerator[Any]] = {}
         self._numbers = itertools.count()
 
+    @property
+    def urls(self) -> Sequence[str]:
+        return self.client.connection_settings.urls
+
     def scoped(self) -> ProxyTarget:
         """Return a copy for one process's attempt. Iterators that it leaves open end with it."""
         scoped = copy.copy(self)
@@ -83,7 +88,7 @@ class ProxyTarget:
         if not can_wait_for(self.loop):
             raise ClientClosed("the worker has stopped, so its client cannot be used")
         # A pool's thread knows its execution from no context variable, so the loop would not.
-        with ContextValue(WAITER, calling_execution() or WAITER.get()):
+        with ContextValue(WAITER, calling_job() or WAITER.get()):
             return self.client.surroundings.start_from_thread(self._perform(request), self.loop)
 
     def perform(self, request: Request) -> Any:
@@ -105,7 +110,7 @@ class ProxyTarget:
             return await self.write_checkpoint(*args)
         if action == "handover":
             return self.handover_of(*args)
-        LOGGED.set(calling_execution())  # by `_call`, in the handler's own thread or process
+        LOGGED.set(calling_job())  # by `_call`, in the handler's own thread or process
         if isinstance(target, int):
             if action == "close":
                 items = self._iterators.pop(target)

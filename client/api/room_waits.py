@@ -7,11 +7,11 @@ Where it cannot wait, `durable.base.enqueue_log` has it run again later.
 
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Any
 
 from timeball.client.api import call_deadline
 from timeball.client.api.base import BaseClient
 from timeball.client.api.blocking_waits import HOLDS_WORKER_LOOP, is_in_worker_loop
+from timeball.client.api.running_job import RunningJob
 from timeball.client.api.stored_values import StoreCalls
 from timeball.client.api.task_waits import as_wait_of_task
 from timeball.client.errors import QUEUE_FULL, QUEUE_LEFTOVERS, Conflict, Overloaded
@@ -29,16 +29,19 @@ def lacks_room(refusal: Overloaded | Problem | None) -> bool:
     return refusal is not None and refusal.reason in (QUEUE_FULL, QUEUE_LEFTOVERS)
 
 
-def can_wait(client: BaseClient, job: Any) -> bool:
+def can_wait(client: BaseClient, job: RunningJob | None) -> bool:
     """Whether a call of this client may wait for room without a limit."""
     if HOLDS_WORKER_LOOP.get() or (client._is_blocking and is_in_worker_loop()):
         return False  # it would stop all jobs of the worker
     # Without a target, as in a test's inline worker, nothing could free the job's slot.
-    return getattr(job.worker_access, "target", None) is not None and not job.must_stop
+    return job is not None and job.proxy_target is not None and not job.must_stop
 
 
 async def send_for_job[T](
-    client: StoreCalls, job: Any, call: HttpCall[T], send: Callable[[HttpCall[T]], Awaitable[T]]
+    client: StoreCalls,
+    job: RunningJob,
+    call: HttpCall[T],
+    send: Callable[[HttpCall[T]], Awaitable[T]],
 ) -> T:
     """Send a write of a running job. `call` must be safe to repeat."""
     # A full archive does not refuse the jobs that accepted work starts.
@@ -64,10 +67,10 @@ async def send_for_job[T](
 
 
 async def _wait_for_room[T](
-    client: StoreCalls, job: Any, first: Overloaded, send: Callable[[], Awaitable[T]]
+    client: StoreCalls, job: RunningJob, first: Overloaded, send: Callable[[], Awaitable[T]]
 ) -> T:
     # If the whole cluster is full, the jobs that this one can make way for are those of its queue.
-    queue = first.queue or job.queue
+    queue = first.queue or job.delivery.queue
     by_ms = client._policy.now_ms() + OWN_QUEUE_MS
 
     async def repeat() -> T:
@@ -78,11 +81,13 @@ async def _wait_for_room[T](
             try:
                 return await send()  # which keeps trying for the client's timeout
             except Overloaded as error:
-                may_be_cause = error.reason == QUEUE_FULL and error.queue == job.queue
+                may_be_cause = error.reason == QUEUE_FULL and error.queue == job.delivery.queue
                 if job.must_stop or (may_be_cause and client._policy.now_ms() >= by_ms):
                     raise
                 refusal = error
-            _log.warning("execution %s waits for room: %s", job.execution_id, refusal.detail)
+            _log.warning(
+                "execution %s waits for room: %s", job.delivery.execution_id, refusal.detail
+            )
 
     if first.reason == QUEUE_LEFTOVERS:  # no job that starts would free it
         return await repeat()

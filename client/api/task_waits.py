@@ -5,9 +5,9 @@ The worker's side is `worker.task_waits`.
 
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import Any
 
 from timeball.client.api.base import BaseClient
+from timeball.client.api.running_job import RunningJob, calling_job
 from timeball.client.messages import (
     WATCH_CHECKPOINT,
     ActivityName,
@@ -16,15 +16,14 @@ from timeball.client.messages import (
     WaitTarget,
     WaitWatch,
 )
-from timeball.client.runtime.running import calling_execution
 
-WAITER: ContextVar[Any] = ContextVar("timeball_waiter", default=None)
+WAITER: ContextVar[RunningJob | None] = ContextVar("timeball_waiter", default=None)
 """The execution for which a worker makes a call that comes from a pool's thread or a process."""
 
 
-def requesting_job() -> Any:
+def requesting_job() -> RunningJob | None:
     """Return the execution for which the current call is made, or None."""
-    return calling_execution() or WAITER.get()
+    return calling_job() or WAITER.get()
 
 
 async def as_wait_of_task[T](
@@ -32,17 +31,13 @@ async def as_wait_of_task[T](
 ) -> T:
     """Return what `wait` returns. In a task, raises `Conflict` if that could never happen."""
     context = requesting_job()
-    # A test's inline worker and a task's process have no target.
-    worker = getattr(getattr(context, "worker_access", None), "target", None)
-    if (
-        worker is None
-        or context.queue not in worker.waits
-        or (wait_ms is not None and wait_ms <= 0)
-    ):
+    worker = None if context is None else context.proxy_target
+    if context is None or worker is None or (wait_ms is not None and wait_ms <= 0):
         return await wait()
-    if client.connection_settings.urls != worker.client.connection_settings.urls:
+    if (waits := worker.waits.get(context.delivery.queue)) is None:
+        return await wait()
+    if client.connection_settings.urls != worker.urls:
         return await wait()  # the job is in another cluster
-    waits = worker.waits[context.queue]
     result: T = await waits.around(context, target, wait_ms, wait, client._is_blocking)
     return result
 

@@ -24,13 +24,14 @@ from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.durable.base.async_calls import DurableMethods
 from timeball.client.durable.base.enqueue_log import Enqueues
 from timeball.client.durable.base.interface import Durable, HasDurable, RunLimits
+from timeball.client.durable.base.suspension import Snooze
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers.attempt_output import AttemptOutput, pack_progress
 from timeball.client.messages import Delivery, NewStep, StepContext, clip
 from timeball.client.messages.durations import duration_first, either
 from timeball.client.messages.internal_records import is_internal
 from timeball.client.runtime.mistakes import is_called_by_user, report_to_test
-from timeball.client.runtime.running import BATCH_NOTE, EXECUTION
+from timeball.client.runtime.running import BATCH_NOTE, EXECUTION, calling_execution
 from timeball.client.workflows.follow_ups import FollowUp, FollowUps
 from timeball.client.workflows.steps import Steps
 
@@ -282,6 +283,11 @@ class _WorkerSide(HasDurable):
                 self.warnings = self.warnings or ()
         return self.durable
 
+    def note_snooze(self, snooze: Snooze) -> None:
+        """Tell the durable run of a new `Snooze`. A batch has none; its worker snoozes each job."""
+        if self.worker_access is not None and BATCH_NOTE not in self.notes:
+            self.start_durable().expect(snooze)
+
     def limit_holder(self) -> RunLimits:
         """Return what makes holds, which a batch function may make too."""
         if BATCH_NOTE not in self.notes:
@@ -319,6 +325,21 @@ class _WorkerSide(HasDurable):
         if self.worker_access is None:
             raise RuntimeError("this context was not created by a worker, so it has no client")
         return self.worker_access
+
+    @property
+    def proxy_target(self) -> ProxyTarget | None:
+        """The worker's client and loop; None in a handler's process, and in an inline test."""
+        return None if self.worker_access is None else self.worker_access.target
+
+    def log_fields(self) -> dict[str, object]:
+        """Return what names this attempt in a log record."""
+        job = self.delivery
+        fields: dict[str, object] = {"task": job.task} if job.task else {}
+        return fields | {
+            "job_id": job.job_id,
+            "execution_id": job.execution_id,
+            "attempt": job.attempt,
+        }
 
     def masker(self) -> Masker | None:
         """Return the masker; None if the job has no sensitive arguments."""
@@ -692,8 +713,10 @@ class ExecutionContext(DurableMethods, _WorkerSide):
             raise ExecutionCancelled("the worker is stopping")
 
 
-CURRENT: ContextVar[ExecutionContext] = EXECUTION
+CURRENT = cast(ContextVar[ExecutionContext], EXECUTION)
 """The execution that this task or thread handles (the worker sets this)."""
+calling_context = cast(Callable[[], ExecutionContext | None], calling_execution)
+"""Like `CURRENT`, but also in a thread of a pool to which the execution has given work."""
 
 
 @overload

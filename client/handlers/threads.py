@@ -18,9 +18,9 @@ from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
 
 from timeball.client.durable.base.task_tree import ORIGINS, TICKS
 from timeball.client.durable.base.variables import INSIDE, SCOPE
-from timeball.client.handlers.context import CURRENT, ExecutionContext
+from timeball.client.handlers.context import CURRENT, ExecutionContext, calling_context
 from timeball.client.handlers.thread_maskers import pass_masker_to, with_masker
-from timeball.client.runtime.running import IN_POOL, STARTERS, calling_execution
+from timeball.client.runtime.running import POOL_THREAD, STARTERS
 from timeball.client.transport.scopes import current_loop
 
 PREFIX = "timeball"
@@ -62,12 +62,23 @@ class PoolWork:
     def run(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call the function in the pool's thread."""
         IN_POOL.work = self
+        POOL_THREAD.execution = self.context
         try:
             value = function(*args, **kwargs)
         finally:
             IN_POOL.work = None
+            POOL_THREAD.execution = None
         self.has_returned = True
         return value
+
+
+class _InPool(threading.local):
+    work: PoolWork | None = None
+    """What this thread is running."""
+    is_submitting = False
+
+
+IN_POOL = _InPool()
 
 
 class _PoolFuture(Future[Any]):
@@ -131,7 +142,7 @@ def observe_threads() -> None:
         if _is_of_interpreters(pool):
             return submit(pool, function, *args, **kwargs)
         function = with_masker(function)
-        if (context := calling_execution()) is None:
+        if (context := calling_context()) is None:
             return submit(pool, function, *args, **kwargs)
         work = None
         # A replay skips a checkpoint's function, so what that function starts is no branch.

@@ -13,12 +13,22 @@ from concurrent.futures import Future
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from contextvars import Context, copy_context
 from functools import cache, partial
-from typing import Any
+from typing import Any, Protocol
 
+from timeball.client.api.running_job import CURRENT_JOB, RunningJob
 from timeball.client.hooks.registry import Hook, adopt, call_blocking, name_of
 from timeball.client.runtime.django_project import closing_connections
-from timeball.client.runtime.running import EXECUTION
 from timeball.client.transport.scopes import current_loop
+
+
+class HookedRun(Protocol):
+    """What this module uses of a `TaskRun`."""
+
+    result: Any
+    error: BaseException | None
+
+    @property
+    def context(self) -> RunningJob: ...
 
 
 def as_context_manager(made: Any) -> Any:
@@ -28,7 +38,9 @@ def as_context_manager(made: Any) -> Any:
     return contextmanager(lambda: made)() if inspect.isgenerator(made) else made
 
 
-def enter_blocking(stack: ExitStack | AsyncExitStack, hooks: Sequence[Hook], run: Any) -> None:
+def enter_blocking(
+    stack: ExitStack | AsyncExitStack, hooks: Sequence[Hook], run: HookedRun
+) -> None:
     """Run the hooks of a plain task up to their `yield`. `stack` runs the rest."""
     for hook in hooks:
         block = _Block(hook, run)
@@ -37,7 +49,7 @@ def enter_blocking(stack: ExitStack | AsyncExitStack, hooks: Sequence[Hook], run
     stack.push(partial(_fail_if_lost, run))
 
 
-async def enter_async(stack: AsyncExitStack, hooks: Sequence[Hook], run: Any) -> None:
+async def enter_async(stack: AsyncExitStack, hooks: Sequence[Hook], run: HookedRun) -> None:
     """Like `enter_blocking`, for an async task."""
     for hook in hooks:
         if (block := _Block(hook, run)).is_async:
@@ -47,7 +59,7 @@ async def enter_async(stack: AsyncExitStack, hooks: Sequence[Hook], run: Any) ->
     stack.push(partial(_fail_if_lost, run))
 
 
-def _fail_if_lost(run: Any, kind: object, *_: object) -> None:
+def _fail_if_lost(run: HookedRun, kind: object, *_: object) -> None:
     """A task that returns after its timeout has failed, so its hooks must not commit."""
     if kind is None:
         run.context.raise_if_lost()
@@ -56,7 +68,7 @@ def _fail_if_lost(run: Any, kind: object, *_: object) -> None:
 class _Block:
     """One call of a hook. It suppresses no error."""
 
-    def __init__(self, hook: Hook, run: Any) -> None:
+    def __init__(self, hook: Hook, run: HookedRun) -> None:
         self._hook = hook
         self._run = run
         self._manager = as_context_manager(hook(run))
@@ -84,7 +96,7 @@ class _Block:
         self._note(error[1])
         await self._manager.__aexit__(*error)
 
-    def _note(self, error: object) -> None:
+    def _note(self, error: Any) -> None:
         if error is not None:
             # A hook may read `run.error` after its `yield`, to choose between commit and rollback.
             self._run.result = None
@@ -133,7 +145,7 @@ class _InEventLoop:
 
     def _wait(self, in_worker_loop: bool) -> None:
         try:
-            if EXECUTION.get().worker_access.target is None:  # no worker runs in this process
+            if CURRENT_JOB.get().proxy_target is None:  # no worker runs in this process
                 keeping_open = self._keep_open(self._block)
                 asyncio.run_coroutine_threadsafe(keeping_open, _process_loop()).result()
             else:

@@ -13,6 +13,8 @@ from typing import Any, NamedTuple, cast
 
 from msgspec.structs import replace
 
+from timeball.client.api.inheritance import passed_on
+from timeball.client.api.running_job import CURRENT_JOB
 from timeball.client.definitions.headers import (
     TRACE_HEADERS,
     TaskCall,
@@ -27,7 +29,6 @@ from timeball.client.definitions.sensitive import Masker, whole_strings
 from timeball.client.hooks.registry import AsyncCaller, Hook, HookedTask, call_blocking
 from timeball.client.messages import NewJob, Recurring
 from timeball.client.runtime.lazy_imports import load_registrations
-from timeball.client.runtime.running import EXECUTION
 
 PROPAGATORS: list[Callable[[dict[str, str]], None]] = []
 """Each writes the current trace into a job's headers. The tracing integrations add theirs."""
@@ -86,7 +87,7 @@ def needs_preparing(*tasks: HookedTask | None) -> bool:
             task._hooks.is_complete = True
         if task._hooks.before_enqueue:
             return True
-    running = EXECUTION.get(None)
+    running = CURRENT_JOB.get(None)
     if running is None:
         return bool(PROPAGATORS)
     has_headers = type(payload := running.delivery.payload) is dict and "headers" in payload
@@ -118,8 +119,8 @@ async def prepared(calls: Iterable[OutgoingCall], *, blocking: bool) -> list[Any
 
 class _Batch:
     def __init__(self, calls: Iterable[OutgoingCall]) -> None:
-        running = EXECUTION.get(None)
-        inherited = {} if running is None else headers_in(running.payload)
+        running = CURRENT_JOB.get(None)
+        inherited = {} if running is None else headers_in(running.delivery.payload)
         # Of Timeball's reserved headers only the trace is passed on. The others describe one call.
         self._context = {name: value for name, value in inherited.items() if is_passed_on(name)}
         for propagate in PROPAGATORS:
@@ -161,11 +162,11 @@ class _Batch:
 
 def inherit_sensitive(calls: Iterable[OutgoingCall]) -> Iterable[OutgoingCall]:
     """Mark the arguments that repeat a sensitive one of the running job. Raises TypeError."""
-    running = EXECUTION.get(None)
+    running = CURRENT_JOB.get(None)
     if running is not None and (masker := running.masker()) is not None:
         calls = [_with_inherited_marks(call, masker) for call in calls]
         if running.task_call is not None:
-            _check_shown(calls, running.tenant, *running.task_call)
+            _check_shown(calls, passed_on(running).get("tenant"), *running.task_call)
     return calls
 
 

@@ -104,9 +104,7 @@ class _Formatter(logging.Formatter):
         fields: dict[str, Any] = {}
         # The worker's own records name their job in the message.
         if (run := EXECUTION.get(None)) is not None and not record.name.startswith("timeball."):
-            fields = {"task": run.delivery.task} if run.delivery.task else {}
-            fields |= {"job_id": run.job_id, "execution_id": run.execution_id}
-            fields["attempt"] = run.attempt
+            fields = run.log_fields()
         for name, value in extra_of(record).items():
             fields[f"extra.{name}" if name in fields or name in _OWN_NAMES else name] = value
         return fields

@@ -6,16 +6,27 @@ slices, and asks its `Watch` between them whether the task should stop.
 
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent import futures
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 from timeball._system import interrupts
 
-EXECUTION: ContextVar[Any] = ContextVar("timeball_execution")
+
+class RunningExecution(Protocol):
+    """What the lowest layers use of an `ExecutionContext`. `api.running_job` describes more."""
+
+    must_stop: bool
+    task_call: tuple[Any, Mapping[str, Any]] | None
+
+    def log_fields(self) -> dict[str, object]: ...
+    def raise_if_cancelled(self) -> None: ...
+
+
+EXECUTION: ContextVar[RunningExecution | None] = ContextVar("timeball_execution")
 """The same variable as `handlers.context.CURRENT`."""
 SOFT_TIMEOUT: ContextVar[Callable[[], None]] = ContextVar("timeball_soft_timeout_check")
 """Raises `SoftTimeout` if that of the running task is due."""
@@ -30,21 +41,22 @@ GRACE_S = 2.0
 """How long a call of an interrupted task may block. The worker waits longer for the task."""
 
 
-class _InPool(threading.local):
-    work: Any = None
-    is_submitting = False
+class _PoolThread(threading.local):
+    execution: RunningExecution | None = None
 
 
-IN_POOL = _InPool()
-"""Has the `handlers.threads.PoolWork` that this thread is running, if any."""
-STARTERS: WeakKeyDictionary[threading.Thread, Callable[[], Any]] = WeakKeyDictionary()
+POOL_THREAD = _PoolThread()
+"""Has the execution whose work this thread of a pool is running, if any."""
+STARTERS: WeakKeyDictionary[threading.Thread, Callable[[], RunningExecution | None]] = (
+    WeakKeyDictionary()
+)
 """For a thread that a handler has started, returns that execution; None once it has ended."""
 
 
-def calling_execution() -> Any:
+def calling_execution() -> RunningExecution | None:
     """Return the running execution, or else the one that has given this thread work, or None."""
     # A pool's thread does not inherit the context variables of the code that submits to it.
-    return EXECUTION.get(None) or (IN_POOL.work and IN_POOL.work.context)
+    return EXECUTION.get(None) or POOL_THREAD.execution
 
 
 def is_in_thread_of_task() -> bool:
@@ -59,7 +71,7 @@ class Watch:
     known. So does any call that begins after the interruption, because it is part of the clean-up.
     """
 
-    def __init__(self, execution: Any, is_wait: bool) -> None:
+    def __init__(self, execution: RunningExecution, is_wait: bool) -> None:
         self.execution = execution
         self.is_wait = is_wait
         self._until_s = time.monotonic() + GRACE_S if execution.must_stop else None

@@ -9,10 +9,10 @@ from timeball.client.api.blocking_waits import check_wait
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.api.wait_reasons import REASON_TIMEOUT_MS, known_reason, with_reason
 from timeball.client.definitions.times import duration_ms
+from timeball.client.handlers.context import calling_context
 from timeball.client.messages import TYPES_KEY, RequestView, WaitReason
 from timeball.client.outbox.destination import wait_limit
 from timeball.client.outbox.interface import Destination
-from timeball.client.runtime.running import calling_execution
 from timeball.client.values.value_types import ValueType, decode_message
 from timeball.client.values.value_types import value_type as type_of
 
@@ -115,7 +115,7 @@ async def ask(
         check_wait(wait_ms, destination.client._worker_loop)
     client, job, _ = await destination.locate(given, for_change=True)
     sent = await client.send_request(job, **message)
-    if wait_ms and (context := calling_execution()) is not None:
+    if wait_ms and (context := calling_context()) is not None:
         # The warning must come before the wait, which may never end.
         request = await client.wait_for_reply(job, message_id=sent.message_id, wait_ms=0)
         # In the same queue, the asked job may need this slot. A durable task could suspend instead.

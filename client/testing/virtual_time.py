@@ -28,7 +28,7 @@ from functools import partial
 from typing import Any
 
 from timeball.client.durable.replay.idleness import wake
-from timeball.client.runtime.running import EXECUTION, SOFT_TIMEOUT, WATCH
+from timeball.client.runtime.running import EXECUTION, SOFT_TIMEOUT, WATCH, RunningExecution
 
 MAX_WAIT_MS = 24 * 3_600_000
 """The most virtual time that may pass while a test waits without advancing time itself."""
@@ -51,7 +51,7 @@ class _OutsideWork:
     """Work that the loop cannot see. Unless it waits, it freezes time until the real `until_s`."""
 
     until_s: float
-    execution: Any
+    execution: RunningExecution | None
     thread: int | None = None
     """The thread of an executor's call. Other work is identified by its execution."""
     calls: list[Future[Any]] = field(default_factory=list)

@@ -25,12 +25,13 @@ from typing import Any, get_origin
 import msgspec
 
 from timeball.client.api import facts
-from timeball.client.api.facts import Send
 from timeball.client.api.job_keywords import CREATE_FIELDS
 from timeball.client.api.refused_jobs import raise_if_refused, with_refusals
 from timeball.client.api.room_waits import lacks_room
+from timeball.client.api.running_job import RunningJob, Send
 from timeball.client.definitions.named_limits import name_and_key
 from timeball.client.durable.base.continued_runs import with_earlier_ids
+from timeball.client.durable.base.durable_job import durable_job
 from timeball.client.durable.base.read_log import ReadLog
 from timeball.client.durable.base.suspension import Snooze
 from timeball.client.durable.base.variables import INSIDE, UNCHECKED
@@ -46,7 +47,7 @@ from timeball.client.messages import (
 from timeball.client.messages.base import DERIVED_ID_SUFFIX
 from timeball.client.messages.durable import RANDOM_ID_PREFIX
 from timeball.client.messages.internal_records import ENQUEUED, LOST
-from timeball.client.runtime.running import IN_HOOKS_NOTE, calling_execution
+from timeball.client.runtime.running import IN_HOOKS_NOTE
 from timeball.client.transport.encoding import encode_request
 from timeball.client.transport.scopes import ContextValue
 from timeball.client.values.earlier_messages import as_hashed, earlier_encodings
@@ -193,7 +194,7 @@ class Enqueues:
         if self.started_reads is not None:
             self.started_reads.note_use(facts.id_in(args, kwargs))
             send = functools.partial(self.started_reads.change, method, send)
-        context = calling_execution()
+        context = durable_job()
         if (step := self._running_step()) is not None:
             # A replay skips the whole function, so its changes need no log.
             ids = {} if is_transactional else self._ids(step, method, args, kwargs)
@@ -254,9 +255,13 @@ class Enqueues:
             with _lock:
                 self.in_flight -= 1
 
-    def can_start_over(self, context: Any) -> bool:
+    def can_start_over(self, context: RunningJob) -> bool:
         """Whether a job that cannot wait for room in its call may snooze, and repeats no change."""
-        if context.max_attempts < 2 or context.must_stop or context.delivery.batch is not None:
+        if (
+            context.delivery.max_attempts < 2
+            or context.must_stop
+            or context.delivery.batch is not None
+        ):
             return False
         # A step's changes are not counted, and a hook may run after the task has done its work.
         if self._running_step() is not None or context.notes.get(IN_HOOKS_NOTE):
@@ -280,7 +285,7 @@ class Enqueues:
         keyword = "message_id" if facts.of(method).takes == "message" else "request_id"
         if not facts.has_keyword(method, keyword) or kwargs.get(keyword) is not None:
             return {}
-        context = calling_execution()
+        context = durable_job()
         delivery = context.delivery
         is_plain = context.durable is None and delivery.durable is None and not delivery.lost_token
         # A job with an id of its own cannot share a request, which busy plain tasks depend on.
@@ -316,7 +321,8 @@ class Enqueues:
         change: Callable[[str], Awaitable[T]],
     ) -> T:
         """See `facts.change_found`. If the change fails, the next run looks for the id again."""
-        if self._running_step() is not None or calling_execution().suspending:
+        run = durable_job().durable
+        if self._running_step() is not None or (run is not None and run.suspension is not None):
             return await change(await find())
         request = _encode(_FIND, subject, {})
         if (earlier := self._take(_FIND, request)) is not None:
@@ -362,7 +368,7 @@ class Enqueues:
         is_retry = False
         if reads and reads.has_refusals and all(requests):
             is_retry = all(reads.is_tried_again(self._next_refusal(method, x)) for x in requests)
-        if is_retry or UNCHECKED.get() or calling_execution().notes.get(IN_HOOKS_NOTE):
+        if is_retry or UNCHECKED.get() or durable_job().notes.get(IN_HOOKS_NOTE):
             self._placeless.update(map(hash, requests))
         try:
             with ContextValue(UNCHECKED, is_retry or UNCHECKED.get()):
@@ -385,7 +391,7 @@ class Enqueues:
 
         A replay then does not take that change for a new one, after a sleep that is left out.
         """
-        if not (UNCHECKED.get() or calling_execution().notes.get(IN_HOOKS_NOTE)):
+        if not (UNCHECKED.get() or durable_job().notes.get(IN_HOOKS_NOTE)):
             self._add(_FIND, _encode(_FIND, ["$unlogged"], {}), "")
 
     def _running_step(self) -> str | None:
@@ -467,7 +473,7 @@ class Enqueues:
             if stored is None:
                 return None
             if not UNCHECKED.get():
-                calling_execution().warn(
+                durable_job().warn(
                     f"a replay has called {_shown(method)} with another date, time, "
                     "float or option than an earlier run. The earlier call stands, and this one "
                     "was not made. Get such values from a checkpoint, or make the call in a "
@@ -481,7 +487,7 @@ class Enqueues:
         for key in {stored.whole.hash, stored.canonical.hash}:
             self._stored[key].remove(stored)
         if method == "create_api_key":
-            calling_execution().warn(
+            durable_job().warn(
                 "a replay gets an API key without its secret, which is never stored; create the "
                 "key and pass it on in one checkpoint's function"
             )
@@ -508,7 +514,7 @@ class Enqueues:
 
 def _forms_of(request: bytes) -> Iterator[Any]:
     """Yield a request, and what it was with a task's earlier name or an earlier run's ids."""
-    context = calling_execution()
+    context = durable_job()
     for form in under_all_names(msgspec.msgpack.decode(request)):
         yield from with_earlier_ids(form, context.delivery, context.notes)
 

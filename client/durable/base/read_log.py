@@ -41,15 +41,16 @@ from msgspec.msgpack import decode, encode
 
 from timeball.client import messages
 from timeball.client.api.base import job_id_of
-from timeball.client.api.facts import BY_HANDLE, LOGGED, JobExpired, Read, Send, as_logged, id_in
+from timeball.client.api.facts import BY_HANDLE, LOGGED, JobExpired, as_logged, id_in
+from timeball.client.api.running_job import Read, Send
 from timeball.client.definitions.sensitive import names_in
+from timeball.client.durable.base.durable_job import durable_job
 from timeball.client.durable.base.variables import INSIDE
 from timeball.client.errors import NotFound
 from timeball.client.messages import Checkpoint, Problem, learned
 from timeball.client.messages.durable import INTERRUPTED
 from timeball.client.messages.internal_records import ENQUEUED, HANDLES_KEY, LEARNED, is_internal
 from timeball.client.messages.learned import StoredAnswer
-from timeball.client.runtime.running import calling_execution
 
 KEEP_IT = (
     "To keep a job's outcome, start the job with `run.call`, wait for it before the long wait, or "
@@ -249,7 +250,7 @@ class ReadLog:
             return False
         if gone := self._earlier.get(_GONE + read.key):
             return number >= gone.asked
-        durable = calling_execution().durable
+        durable = durable_job().durable
         return not self._latest_call or (durable is not None and self._latest_call in durable.made)
 
     def _was_polling(self, given: str) -> bool:
@@ -336,7 +337,7 @@ class ReadLog:
 
     @cached_property
     def _known_ids(self) -> bytes:
-        table = calling_execution().delivery.durable
+        table = durable_job().delivery.durable
         stored: Sequence[Checkpoint] = table.checkpoints if table else ()
         ids = [key.partition(" ")[0] for key in self._earlier] + [x.child_id for x in stored]
         ids += [decode(x.value) for key, x in self._earlier.items() if key.endswith(" row")]
@@ -402,7 +403,7 @@ class ReadLog:
 
 def _is_part(read: Read) -> bool:
     # `LOGGED` is set while an outer call, which the log has already seen, makes further requests.
-    return LOGGED.get() is calling_execution() and not read.is_constant
+    return LOGGED.get() is durable_job() and not read.is_constant
 
 
 def _expired(given: str, error: NotFound) -> JobExpired:

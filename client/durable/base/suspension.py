@@ -3,10 +3,10 @@
 from datetime import timedelta
 from typing import Any
 
+from timeball.client.api.running_job import CURRENT_JOB
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.messages import MAX_DELAY_MS
 from timeball.client.messages.durations import duration_first, either
-from timeball.client.runtime.running import BATCH_NOTE, EXECUTION
 
 
 class Suspended(BaseException):
@@ -31,11 +31,9 @@ class Snooze(Suspended):
         if self.delay_ms > MAX_DELAY_MS:
             raise ValueError(f"delay_ms must be at most {MAX_DELAY_MS}, got {self.delay_ms}")
         super().__init__(self.delay_ms)
-        context = EXECUTION.get(None)
-        if context and context.worker_access is not None and BATCH_NOTE not in context.notes:
-            # The run learns of it now, so that it counts even if the handler catches it. A batch
-            # has no durable run, and its worker snoozes each job instead.
-            context.start_durable().expect(self)
+        # The run learns of it now, so that it counts even if the handler catches it.
+        if (job := CURRENT_JOB.get(None)) is not None:
+            job.note_snooze(self)
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Pickling sends it from a handler's process to the worker.

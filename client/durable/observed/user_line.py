@@ -11,9 +11,8 @@ from typing import Any
 
 from timeball.client.durable.base.task_tree import ORIGINS
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.threads import HANDLER_THREADS
+from timeball.client.handlers.threads import HANDLER_THREADS, IN_POOL
 from timeball.client.handlers.timeouts import awaiting_frames
-from timeball.client.runtime.running import IN_POOL
 from timeball.client.transport.scopes import current_loop
 
 _NEVER_THE_USERS = sys.stdlib_module_names | {"timeball"}
