@@ -85,9 +85,7 @@ async def _wait_for_room[T](
                 if job.must_stop or (may_be_cause and client._policy.now_ms() >= by_ms):
                     raise
                 refusal = error
-            _log.warning(
-                "execution %s waits for room: %s", job.delivery.execution_id, refusal.detail
-            )
+            _log.info("execution %s waits for room: %s", job.delivery.execution_id, refusal.detail)
 
     if first.reason == QUEUE_LEFTOVERS:  # no job that starts would free it
         return await repeat()

@@ -247,7 +247,7 @@ class Enqueues:
             if is_unwanted and self.can_start_over(context):
                 # The delay doubles, because each one is as long as the job has waited so far.
                 waited_ms = context.delivery.postponed_ms
-                _log.warning("execution %s waits for room: %s", self._execution_id, error.detail)
+                _log.info("execution %s waits for room: %s", self._execution_id, error.detail)
                 delay_ms = min(max(waited_ms, _MIN_SNOOZE_MS), _MAX_SNOOZE_MS)
                 raise Snooze(delay_ms=delay_ms) from None
             raise

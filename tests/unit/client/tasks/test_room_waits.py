@@ -97,6 +97,7 @@ async def test_many_fan_outs_into_their_own_queue_all_finish():
 
 
 async def test_a_wait_is_logged_and_ends_when_the_quota_is_raised(caplog):
+    caplog.set_level("INFO", "timeball.worker")
     async with VirtualCluster() as cluster, Worker(cluster.client(), tasks=app):
         client = cluster.client()
         await client.update_queue("rows", max_pending=1)
