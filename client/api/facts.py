@@ -14,9 +14,10 @@ import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing
 from contextvars import ContextVar
-from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, Literal, cast, get_args, get_type_hints
+
+from msgspec import Struct
 
 from timeball.client.api import call_deadline
 from timeball.client.api.running_job import Read as Read
@@ -40,8 +41,7 @@ class JobExpired(NotFound, Conflict):
     """A job that the run has known is gone. It is a `Conflict` too, as any ended job causes."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class Facts:
+class Facts(Struct, frozen=True, kw_only=True):
     """The facts of one method, and the decorator that records them."""
 
     changes: bool = False

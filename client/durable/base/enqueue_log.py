@@ -19,10 +19,10 @@ import threading
 from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from typing import Any, get_origin
 
 import msgspec
+from msgspec import Struct
 
 from timeball.client.api import facts
 from timeball.client.api.job_keywords import CREATE_FIELDS
@@ -96,8 +96,7 @@ _StoredHashes = tuple[Hashes, Canonical | None]
 """The hashes of a request, and its canonical ones if they differ."""
 
 
-@dataclass(eq=False, slots=True)
-class _Earlier:
+class _Earlier(Struct, eq=False):
     """A request that an earlier run has made."""
 
     whole: Canonical

@@ -3,9 +3,10 @@
 import asyncio
 from collections.abc import Callable, Collection, Coroutine, Hashable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from typing import Any, NoReturn, Protocol
+
+from msgspec import Struct
 
 from timeball.client.definitions.named_limits import AnyLimit
 from timeball.client.definitions.times import Duration
@@ -29,8 +30,7 @@ ANY_TYPE: Any = Any
 
 
 # Scopes compare by identity, because two blocks may have the same path.
-@dataclass(frozen=True, slots=True, eq=False)
-class Scope:
+class Scope(Struct, frozen=True, eq=False):
     """One `with run.scope(…)` block. `path` has the names of the outer ones too."""
 
     owner: object
