@@ -7,7 +7,7 @@ import asyncio
 import random
 from collections.abc import Coroutine
 from contextlib import suppress
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from support.sim.clients.base import MIXED_QUEUES, REACTIONS
@@ -203,8 +203,19 @@ class Interpreter:
             self._checker.requests.got_reply(value, reply)
 
     async def step_wait_for(self, name: str, rng: random.Random) -> None:
+        async def choose_time() -> tuple[str, int]:
+            return self._workload.choose_time()
+
+        schedule, at_ms = "", 0
+        if rng.random() < 0.4:
+            schedule, at_ms = await self._run.checkpoint(f"{name} time", choose_time)
         with suppress(ChildFailed):
-            await self._run.wait_for(name, await self._other_job(name))
+            if schedule:
+                at = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=at_ms)
+                self._checker.counts["waits for times"] += 1
+                await self._run.wait_for(name, schedule, at=at)
+            else:
+                await self._run.wait_for(name, await self._other_job(name))
 
     def _child(self, rng: random.Random, without: tuple[str, ...] = OF_ONE_SUBMIT) -> Any:
         task, program = self._workload.draw(rng, without, self._program.depth + 1)

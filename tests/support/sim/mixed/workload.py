@@ -27,10 +27,12 @@ from timeball.client import Client, Worker, messages
 from timeball.client.errors import Conflict, InvalidRequest, KeyReused, NotFound
 from timeball.cluster.dispatch import last_resort
 from timeball.cluster.dispatch.recurring import catchup
+from timeball.cluster.schedule.timetable import next_fires
 from timeball.cluster.state.apply.waits import wait_of
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
+from timeball.cluster.state.model.run_facts import time_of
 from timeball.cluster.state.schema.durable import Checkpoint
-from timeball.cluster.state.schema.feature_levels import DEAD_HOLDS, SERVED_LEVEL
+from timeball.cluster.state.schema.feature_levels import AWAITED_TIMES, DEAD_HOLDS, SERVED_LEVEL
 
 STALL_S = 30.0
 """Once faults have ended, some job must get further within this time."""
@@ -107,6 +109,14 @@ class MixedWorkload:
         runs, rng = list(self.checker.runs.values()), self.rng
         suited = [run for run in runs if suits(run.execution)] if rng.random() < 0.9 else []
         return rng.choice(suited[-rng.choice([2, 20]) :] or runs)
+
+    def choose_time(self) -> tuple[str, int]:
+        """Return a schedule's name, and a time that has a run or may get one; "" for none."""
+        run = self.choose(lambda one: one.job.recurrence is not None).execution
+        if run.job.recurrence is None or self.checker.state.level < AWAITED_TIMES:
+            return "", 0
+        later = next_fires(run.job.timetable, time_of(run), 2)
+        return run.job.recurrence.name, self.rng.choice([time_of(run), *later])
 
     def new_request(self) -> str:
         """Return the value of a request, which is also its id."""
@@ -269,16 +279,30 @@ class MixedWorkload:
                     yield partial(client.send_message, run.id, SIGNAL)
                 elif wait.until_ms > far_ms:
                     yield partial(client.end_sleep, run.id, wait.name)
+                elif wait.awaited_time and wait_of(self.checker.state._store, wait).other is None:
+                    self._check_undecided(run, wait)
+                    if self.around.is_calm:  # a time that was paused or skipped ends no wait
+                        yield partial(client.cancel, str(wait.awaited.job))
                 elif wait.child is None:
                     for job_id in self._jobs_behind(wait):
                         if self._waits_for_key_until(job_id) > far_ms:
                             yield partial(client.cancel, str(job_id))
 
+    def _check_undecided(self, waiter: Tracked, wait: Checkpoint) -> None:
+        """A wait for a time without an unfinished run must have no outcome yet."""
+        state = self.checker.state
+        job = state.job(wait.awaited.job)
+        runs = [] if job is None else state.executions_of(job)
+        states = {run.state for run in runs if time_of(run) == wait.awaited_time.time_ms}
+        if job is None or job.recurrence.ended or states - {ExecutionState.SKIPPED}:
+            self.around.violated(f"awaited_time: {waiter} still waits for {wait.awaited_time}")
+
     def _jobs_behind(self, call: Checkpoint) -> list[int]:
         """Return the job whose end or reply a call awaits, and those that it needs in turn."""
         state = self.checker.state
         other = wait_of(state._store, call).other
-        needed = [] if other is None else state.needed_by([other])
+        # A run of a schedule also needs the one that is ahead of it in its line.
+        needed = [] if other is None else state.needed_by([other, *state.awaited_by(other)])
         return [one.job.id for one in needed if not one.is_idle]  # no expiry ends an idle lease
 
     def _waits_for_key_until(self, job_id: int) -> int:
@@ -312,4 +336,6 @@ class _Host(WorkerHost):
         self._workload.starts.watch(client, self._process)
         *programs, ended = self.app.tasks.values()
         tasks = [ended, *(x.with_options(queue=y) for x in programs for y in MIXED_QUEUES)]
+        if self._options["concurrency"] == 3:
+            tasks[1].slots = 2  # only this copy, so that the other queue has no weights
         return Worker(client, tasks=tasks, name=name, tags=[TAG], **self._options)

@@ -112,7 +112,7 @@ async def test_a_wait_gets_the_latest_run_of_a_day_that_is_run_again():
             rates = await job_id(cluster)
             await cluster.client().backfill_job(rates, start=day, until=day, again=True)
             during = await waiting(cluster, pipeline, day)
-            assert await during.result() == f"2026-01-01 v{pipeline.version}"
+            assert await during.result(wait=DAY) == f"2026-01-01 v{pipeline.version}"
             after = await waiting(cluster, pipeline, day)
             assert await after.result() == f"2026-01-01 v{pipeline.version}"
 

@@ -96,7 +96,7 @@ async def test_a_limited_key_neither_waits_for_nor_sees_a_schedule_of_another_qu
         (await run.write(name, "call", awaited_schedule=name, at=times[0])).checkpoint.error
         for name in ("rates", "absent")
     ]
-    assert errors[0].error_type == "NoRun"
+    assert [error and error.error_type for error in errors] == ["NoRun"] * 2
     assert errors[0].message.replace("rates", "absent") == errors[1].message
 
     await client.create(queue="mail")
