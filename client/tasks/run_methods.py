@@ -67,20 +67,29 @@ class RunMethods(TaskBase[P, R]):
         return result if type(result) in kind.simple_types else kind.encode(result)
 
     def _handle(self, context: ExecutionContext) -> object:
-        """Run any job of a plain function: also a reaction, or a step that takes outputs."""
-        function: Callable[..., R] = self._parameters.shape.by_name(self.function)
+        call = run_sync(self._call_of(context, blocking=True))
+        return self._result_type.encode(call())
+
+    async def _handle_async(self, context: ExecutionContext) -> object:
+        call = await self._call_of(context, blocking=False)
+        return self._result_type.encode(await call())
+
+    async def _call_of(self, context: ExecutionContext, *, blocking: bool) -> Callable[[], Any]:
+        """Decode any job: also a reaction, or a step that takes outputs."""
+        function: Callable[..., Any] = self._parameters.shape.by_name(self.function)
         if self._policy is not None:
             # The hook runner has set `retry_on` to a strict policy's list, for the errors of hooks.
             # Without a policy it is None already. An error of decoding must be retried whatever the
             # list says: during a deploy, another worker may understand the job. The policy sets it
             # again when the function starts.
             context.retry_on = None
-            function = partial(self._policy.call, function, context)
+            limited = self._policy.call if blocking else self._policy.call_async
+            function = partial(limited, function, context)
         envelope = envelope_of(context.payload)
         if envelope.ending is not None:
-            kwargs = run_sync(reaction_arguments(self, envelope, context, blocking=True))
+            kwargs = await reaction_arguments(self, envelope, context, blocking=blocking)
         elif INPUTS in envelope.args and context.step is not None:
-            parents = run_sync(read_parents(context, blocking=True))
+            parents = await read_parents(context, blocking=blocking)
             kwargs = decode_with_parents(self._parameters, envelope, parents)
         else:
             kwargs = self._parameters.decode(envelope.args, envelope.hints)
@@ -90,26 +99,7 @@ class RunMethods(TaskBase[P, R]):
         # job's arguments, which `reaction_arguments` has marked.
         if (self.sensitive or envelope.sensitive) and envelope.ending is None:
             mark_sensitive(context, self.sensitive, self._parameters.defaults | kwargs)
-        return self._result_type.encode(function(**kwargs))
-
-    async def _handle_async(self, context: ExecutionContext) -> object:
-        function: Callable[..., Any] = self._parameters.shape.by_name(self.function)
-        if self._policy is not None:
-            context.retry_on = None  # as in `_handle`
-            function = partial(self._policy.call_async, function, context)
-        envelope = envelope_of(context.payload)
-        if envelope.ending is not None:
-            kwargs = await reaction_arguments(self, envelope, context, blocking=False)
-        elif INPUTS in envelope.args and context.step is not None:
-            parents = await read_parents(context, blocking=False)
-            kwargs = decode_with_parents(self._parameters, envelope, parents)
-        else:
-            kwargs = self._parameters.decode(envelope.args, envelope.hints)
-        reorder_arguments(kwargs, context.delivery.durable)
-        context.task_call = self._parameters, kwargs
-        if (self.sensitive or envelope.sensitive) and envelope.ending is None:
-            mark_sensitive(context, self.sensitive, self._parameters.defaults | kwargs)
-        return self._result_type.encode(await function(**kwargs))
+        return partial(function, **kwargs)
 
     def _arguments_in(self, payload: object) -> dict[str, Any]:
         call = envelope_of(payload)
