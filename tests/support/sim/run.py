@@ -70,7 +70,7 @@ from timeball.client import messages
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Halted, SnapshotInProgress
 from timeball.cluster.state.schema import workflows as workflow_limits
-from timeball.cluster.state.schema.feature_levels import SERVED_LEVEL, TENANTS
+from timeball.cluster.state.schema.feature_levels import SERVED_LEVEL
 
 SETTLE_S = 90.0
 """How long the cluster has to finish all due work after the last fault."""
@@ -167,10 +167,6 @@ class Simulation:
             ends_ms=EPOCH_MS + plan.length_ms,
             history=self.history,
             close_timetables=self._close_timetables,
-            knows_tenants=lambda: any(
-                place.joined and place.joined.group.state.level >= TENANTS
-                for place in self.places.values()
-            ),
             skewed=self._skewed,
             tasks=plan.tasks,
             limits=plan.limits,

@@ -33,8 +33,6 @@ class TenantPauser(Client):
             await asyncio.sleep(min(rng.expovariate(1 / 2), 10))
             if around.true_ms() >= around.ends_ms:
                 break
-            if not around.knows_tenants():
-                continue
             used.add(tenant := rng.choice(TENANTS))
             is_paused = await self._switch(tenant, "pause")
             await asyncio.sleep(rng.choice([0, 0.02, 0.3, 1.5, 4]))

@@ -112,8 +112,6 @@ class Environment(msgspec.Struct, eq=False):
     history: History
     close_timetables: Callable[[], Awaitable[bool]]
     """Checks and cancels the timekeepers' schedules. Returns False if there was nothing to do."""
-    knows_tenants: Callable[[], bool] = lambda: False
-    """Whether the cluster has reached the feature level at which a job may have a tenant."""
     honest: bool = False
     """Whether workers have stopped misbehaving."""
     skewed: bool = False
@@ -299,7 +297,7 @@ class Submitter(Client):
             limits=around.limit_uses(),
             batch=around.batch(),
         )
-        if around.knows_tenants() and job.partition_key not in ("", "a"):
+        if job.partition_key not in ("", "a"):
             # The jobs of "b" also state a key, under which they take their turns.
             key = "b" if job.partition_key == "b" else ""
             tenant = "a" if key else job.partition_key

@@ -47,7 +47,6 @@ class MixedWorkload:
     name = "mixed"
     world = None
 
-    _has_tenants = False
     _knows_until_dead = False
     """Set once, before the first job: a replay must draw what its run has drawn."""
 
@@ -96,8 +95,6 @@ class MixedWorkload:
         self, rng: random.Random, without: Iterable[str] = (), depth: int = 0
     ) -> tuple[Any, Program]:
         """Return a task with options, and its argument."""
-        if not self._has_tenants:
-            without = (*without, "tenant")
         options = self.mix.job_options(rng, without, depth)
         if options.get("hold_key") == "until_dead" and not self._knows_until_dead:
             options["hold_key"] = True  # which means the same before the upgrade
@@ -168,7 +165,6 @@ class MixedWorkload:
                 await update(MIXED_QUEUES[0], **quotas)
                 await update(MIXED_QUEUES[1], rate_limit=RATE)
                 if all(limit.name in self.checker.state.limits.definitions for limit in LIMITS):
-                    self._has_tenants = self.around.knows_tenants()
                     self._knows_until_dead = self.checker.state.level >= DEAD_HOLDS
                     return True
         return False
