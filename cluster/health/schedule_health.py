@@ -228,11 +228,10 @@ def _began_ms(run: Execution) -> int:
 
 def _newest(job: Job) -> Iterator[Execution]:
     assert isinstance(job.executions, Runs)
-    return filter(_counts, islice(reversed(job.executions.values()), _EXAMINED))
-
-
-def _counts(run: Execution) -> bool:
-    return affects_health(run, YIELDING_BACKFILLS)
+    newest = islice(reversed(job.executions.values()), _EXAMINED)
+    if job.recurrence is None or job.recurrence.backfills is None:
+        return newest
+    return (run for run in newest if affects_health(run, YIELDING_BACKFILLS))
 
 
 def _unfinished(recurrence: Recurrence) -> Iterator[Execution]:

@@ -302,7 +302,10 @@ def _wake_waiters(store: Store, ended: Execution) -> None:
     """End each kind of wait for an execution that has ended or was withdrawn; see `waits`."""
     job = ended.job
     if job.recurrence is not None:
-        _touch_line_of(store, ended, ended)
+        if job.recurrence.backfills is None:  # as usual, which saves two calls
+            touch_first_in_line(store, job, ended)
+        else:
+            _touch_line_of(store, ended, ended)
         if job.recurrence.ended:
             store.index_round(job)
     elif store.debounced.count and job.options.debounce is not None:
@@ -320,10 +323,12 @@ def _wake_waiters(store: Store, ended: Execution) -> None:
 def _leave_line(store: Store, recurrence: Recurrence, execution: Execution) -> None:
     """Remove an ended occurrence from its job's line."""
     remove_live(recurrence, execution)
+    counts_for_health = store.level >= feature_levels.SCHEDULE_HEALTH
     if recurrence.backfills is not None:
+        counts_for_health = counts_for_health and affects_health(execution, store.level)
         note_end(recurrence, execution, store.level)
         store.recharge_schedule(execution.job)
-    if store.level >= feature_levels.SCHEDULE_HEALTH and affects_health(execution, store.level):
+    if counts_for_health:
         _update_health(store, recurrence, execution)
     if execution.state is _SUCCEEDED and store.level >= PREVIOUS_SUCCESS:
         add_success(recurrence, time_of(execution))

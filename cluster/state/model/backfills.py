@@ -32,7 +32,7 @@ def backfills_of(recurrence: Recurrence) -> Backfills:
 
 def add_live(recurrence: Recurrence, run: Execution) -> None:
     """Add a run to the unfinished ones. Its origin and its time must be set."""
-    if is_backfilled(run):
+    if recurrence.asked and is_backfilled(run):
         backfills = backfills_of(recurrence)
         if run.token:
             backfills.begun[run.nominal_ms] = run

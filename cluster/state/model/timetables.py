@@ -50,12 +50,13 @@ _STATE_NAMES: Final = [state.name.lower() for state in ExecutionState]
 def waits(execution: Execution, level: int) -> bool:
     """Return whether a scheduled occurrence is blocked by another in its line."""
     recurrence = execution.job.recurrence
-    if recurrence is None:
+    if recurrence is None or (recurrence.allows_overlap and recurrence.backfills is None):
         return False
-    if recurrence.backfills is not None and own_line_of(execution) is not None:
-        return _waits_in_own_line(recurrence.backfills, execution, level)
-    if recurrence.allows_overlap:
-        return False
+    if recurrence.backfills is not None:
+        if own_line_of(execution) is not None:
+            return _waits_in_own_line(recurrence.backfills, execution, level)
+        if recurrence.allows_overlap:
+            return False
     if len(recurrence.live) <= 1 and not shares_line(recurrence, level):
         return False
     return any(is_ahead(other, execution, level) for other in line_of(execution.job, level))

@@ -14,6 +14,7 @@ class DayRun(Run):
     """Whether it has had to wait only because of a backfill."""
     began_at: datetime | None = None
     id: str = ""
+    may_forget: frozenset = frozenset()
 
 
 def time_on(plan, day):
@@ -32,7 +33,7 @@ class Days:
         self.ended = {}
         """How the latest run of each time has ended."""
         self.successes, self.backfilled = set(), set()
-        self.failures, self._failed_time = 0, None
+        self.failures, self._failed_time, self._triggered = 0, None, []
         self._latest_backfilled = self._delayed_time = None
 
     def _times(self, first_day, last_day):
@@ -53,6 +54,7 @@ class Days:
                 self._add(DayRun(at))
 
     def trigger(self):
+        self._triggered.append(self.now)
         self._add(DayRun(self.now, is_triggered=True))
 
     def _add(self, run):
@@ -87,8 +89,9 @@ class Days:
         if at_once or not any(run.is_backfilled for run in self.line):
             self.at_once = at_once or 0
         active = {run.time for run in self.line}
+        gone = frozenset(at for at in self._triggered if self.now - at >= 7 * DAY)
         new = [
-            DayRun(at, is_backfilled=True, is_repeat=at in self.ended)
+            DayRun(at, is_backfilled=True, may_forget=gone)
             for at in self._times(first_day, last_day)
             if at not in active and (again or self.ended.get(at, "cancelled") == "cancelled")
         ]
@@ -120,14 +123,24 @@ class Days:
 
         return sorted(runs, key=place)
 
-    def claim(self, started_times):
-        """Start the runs that may start, and return the time, card and previous success of each."""
-        shared = self._in_order(self._shared_line(), started_times)
-        own = self._in_order([run for run in self.line if run not in shared], started_times)
+    def _previous_success(self, run, found):
+        """A backfill may pass over the triggered runs that had left memory when it was made."""
+        for at in sorted((at for at in self.successes if at < run.time), reverse=True):
+            if at == found or at not in run.may_forget:
+                return at
+        return None
+
+    def claim(self, started):
+        """Start the runs that may start, and return the time, card and previous success of each.
+
+        `started` has the previous success of each time that the node has started.
+        """
+        shared = self._in_order(self._shared_line(), started)
+        own = self._in_order([run for run in self.line if run not in shared], started)
         leading = shared if self.definition.overlap == "allow" else shared[:1]
         starting = [run for run in leading + own[: self.at_once] if not run.is_running]
         for run in starting:
-            previous = max((at for at in self.successes if at < run.time), default=None)
+            previous = self._previous_success(run, started.get(run.time))
             card = self.definition.card if run.card is None else run.card
             run.began_with = run.began_with or (run.time, card, previous)
             run.began_at = run.began_at or self.now

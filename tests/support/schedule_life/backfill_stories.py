@@ -135,7 +135,7 @@ class Telling:
     async def claim(self):
         runs = await self.driver.claim()
         self._compare("early runs", [run for run in runs if run[0] > self.model.now], [])
-        self._compare("runs", runs, self.model.claim([time for time, *_ in runs]))
+        self._compare("runs", runs, self.model.claim({time: since for time, _, since in runs}))
         return runs
 
     async def report(self, outcome):
