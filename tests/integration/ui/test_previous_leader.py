@@ -33,7 +33,7 @@ async def scene(cluster):
 async def tab(open_tab, cluster):
     tab = await open_tab(cluster.url("a"))
     yield tab
-    tab.allow_failed_requests("40[04]")
+    tab.allow_failed_requests("412")
 
 
 async def pause_of(scene, job):
