@@ -27,7 +27,8 @@ def runs_helped_by(state: StateMachine, execution: Execution) -> list[tuple[Exec
     if is_resumption(execution):
         if not _has_called(execution, table):
             return []
-    elif execution.attempts_used:
+    elif execution.attempts_used or table.checkpoints:
+        # A worker releases a run that only waits to make room for others, so it must not pass them.
         return []
     runs: list[tuple[Execution, int]] = []
     run: Execution | None = execution
