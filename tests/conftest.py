@@ -22,7 +22,12 @@ from timeball.client.testing.virtual_time import VirtualTime
 from timeball.client.transport import guards
 from timeball.cluster.dev import local_cluster
 
-pytest_plugins = ["support.fixtures", "support.forked_nodes", "support.selection"]
+pytest_plugins = [
+    "support.fixtures",
+    "support.forked_nodes",
+    "support.packing",
+    "support.selection",
+]
 if "TIMEBALL_OPENAPI_EXAMPLES" in os.environ:  # only the long run of test_openapi.py needs it
     pytest_plugins.append("schemathesis.pytest.plugin")
 

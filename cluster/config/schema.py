@@ -82,7 +82,7 @@ class LimitsSection(ConfigSection, frozen=True):
     request_memory: Annotated[int, Meta(ge=1, le=10_000_000)] = 200_000
     """Number of created jobs, and separately of other writes, remembered for such repeats. Those
     of the last 30 s stay even beyond it."""
-    max_pending: Annotated[int, Meta(ge=1, le=100_000_000)] = 2_000_000
+    max_pending: Annotated[int, Meta(ge=1, le=100_000_000)] = 50_000_000
     """Maximum number of pending executions and steps of running workflows. Further creates get
     429."""
     max_state_bytes: Annotated[int, Meta(ge=0, le=10**12)] = 0

@@ -109,6 +109,7 @@ class EmbeddedNode(Node):
             archive=Location(InlineLink()),
             dispatch=replace(
                 DISPATCH,
+                packs=False,
                 max_batch_wait_ms=DISPATCH.max_batch_wait_ms if gathers_batches else 0,
                 lookahead_ms=0,
                 lookahead_span_ms=0,

@@ -5,6 +5,35 @@ import msgspec
 from timeball.cluster.state.schema.bounds import MAX_DURATION_MS, MAX_LOOKAHEAD_MS
 
 
+class PackingSettings(msgspec.Struct, frozen=True, kw_only=True):
+    """When the leader packs and unpacks; see `packer` and `windows`. Only tests change these."""
+
+    budget_part: int = 16
+    min_bytes: int = 8 * 1024 * 1024
+    """Jobs, or keys, are packed once they take the budget divided by that, and at least this."""
+    min_line: int = 128
+    """The jobs that a new line needs. They save more than it takes."""
+    far_ms: int = 60_000
+    """Jobs that are due later than this are packed. So are the due ones beyond their window."""
+    ahead_ms: int = 5_000
+    """How long before their due time jobs are unpacked. It covers a failover."""
+    window: int = 4_000
+    min_window: int = 24
+    all_windows: int = 50_000
+    step: int = 500
+    """Jobs or keys in one operation."""
+    key_step: int = 500
+    """Keys are packed once there are this many objects."""
+    pause_ms: int = 50
+
+    def window_among(self, lines: int) -> int:
+        """Return the size of each window, if this many lines have jobs that are due soon."""
+        return min(max(self.all_windows // max(lines, 1), self.min_window), self.window)
+
+
+PACKING = PackingSettings()
+
+
 class DispatchSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Limits on the leader's work. Durations are in milliseconds."""
 
@@ -65,12 +94,15 @@ class DispatchSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     progress_ms: int = 1_000
     """The minimum interval between writes of progress reports to the log."""
+    packing: PackingSettings = PACKING
+    packs: bool = True
+    """False for a node whose tests read and move its waiting jobs directly."""
 
     def validate(self) -> None:
         """Raise ValueError if a setting is out of range or inconsistent with another."""
         for name in self.__struct_fields__:
             least = 0 if name.startswith(("lookahead_", "max_batch_wait")) else 1
-            if getattr(self, name) < least:
+            if not name.startswith("pack") and getattr(self, name) < least:
                 raise ValueError(f"{name} must be at least {least}")
         if self.lookahead_span_max_ms < self.lookahead_span_ms:
             raise ValueError("lookahead_span_max_ms must be at least lookahead_span_ms")

@@ -2,9 +2,10 @@
 
     time bucket ──_load──▶ timing wheel ──_fire──▶ ready queue ──source──▶ *bound* to a claim
 
-The buckets are replicated, and have every scheduled execution. Only the next seconds are loaded
-into the wheel, so a new leader starts quickly however many jobs wait. An execution that is due at
-once skips the wheel. A bound one waits for the log entry that grants or refuses its lease.
+The buckets are replicated, and have every scheduled execution that is not packed (see `windows`).
+Only the next seconds are loaded into the wheel, so a new leader starts quickly however many jobs
+wait. An execution that is due at once skips the wheel. A bound one waits for the log entry that
+grants or refuses its lease.
 
 The scheduler has three entry points: `applied` after each log entry, `source` when group commit
 builds the next entry, and a *tick* of its timer. A tick does one *step* of each kind of work, which
@@ -34,14 +35,17 @@ from timeball.cluster.dispatch.declines import Declines
 from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.last_resort import LastResort
 from timeball.cluster.dispatch.leases.tracker import HELD, LeaseTracker
+from timeball.cluster.dispatch.packer import Packer
 from timeball.cluster.dispatch.paused_tenants import PausedTenants
 from timeball.cluster.dispatch.recurring.catchup import is_undecided
 from timeball.cluster.dispatch.recurring.planner import Planner
 from timeball.cluster.dispatch.rosters import Rosters
 from timeball.cluster.dispatch.unclaimed_expiry import Expirer
+from timeball.cluster.dispatch.windows import Windows
 from timeball.cluster.dispatch.worker_registry import WorkerRegistry
 from timeball.cluster.dispatch.workflows import RunStarter
 from timeball.cluster.runtime.timers import Handle
+from timeball.cluster.state.indexes.packed_jobs import is_copy
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.timetables import waits
 from timeball.cluster.state.schema.bounds import MAX_LOOKAHEAD_MS
@@ -57,6 +61,7 @@ _FEW_RECORDS: Final = 4
 """An entry that touches more records shows that the node is busy; see `_next_due_ms`."""
 _MIN_BACKLOG: Final = 32
 """With this many due executions, a claim is worth its cost without waiting for more."""
+_PACKING_CHECK_MS: Final = 500
 
 
 class Scheduler(SchedulerHooks):
@@ -145,6 +150,12 @@ class Scheduler(SchedulerHooks):
         self._deadlines = DeadlineTimer(context, self._wake_now)
         self.planner = Planner(context, reschedule=self._schedule_timetable, wake=self._wake_now)
         self._runs = RunStarter(context, reschedule=self.reschedule)
+        self.windows = Windows(context, context.settings.packing, self.now_ms)
+        self._packer = Packer(context, context.settings.packing, self.now_ms)
+        self._packing_check_ms = 0
+        self.is_packing = False
+        self._withheld: set[int] = set()
+        """The ids of the jobs that `withhold` keeps. One may be unpacked meanwhile."""
 
     def now_ms(self) -> int:
         """Return the time for due checks: the wall clock, but never earlier than log time.
@@ -176,6 +187,7 @@ class Scheduler(SchedulerHooks):
         self.rosters.reload()
         # A copy, because entries are applied between the steps.
         self._to_load.append(iter(list(self._state.leased.values())))
+        self.windows.start()
         self._tick()
 
     def close(self) -> None:
@@ -188,6 +200,8 @@ class Scheduler(SchedulerHooks):
         self.limits.close()
         self.planner.close()
         self._runs.close()
+        self.windows.close()
+        self._packer.close()
         self.expirer.close()
         self._deadlines.close()
         self.last_resort.close()
@@ -248,6 +262,12 @@ class Scheduler(SchedulerHooks):
             self._unblock(monotonic_ms)
         self.claims.deliver_due(now_ms)
         self._arm(now_ms, monotonic_ms)
+
+    def follow_packing(self, touched: Sequence[Item]) -> None:
+        """Call this for an entry, before `applied`."""
+        self.windows.applied(touched)
+        if self.is_packing:
+            self._packer.wake()
 
     def cluster_resumed(self) -> None:
         """Serve the claims that have waited during the cluster's pause."""
@@ -380,6 +400,8 @@ class Scheduler(SchedulerHooks):
         wheel = self._wheel
         loaded_to_ms = self._loaded_to_ms
         due: list[Execution] = []
+        if self._state.packed.was_used:
+            executions = self._without_copies(executions)
         for execution in executions:
             if execution in places and not self._remove(execution):
                 continue  # a claim has it, and reschedules it if the lease is refused
@@ -393,6 +415,16 @@ class Scheduler(SchedulerHooks):
                 places[execution] = wheel.insert(due_ms, execution)
         if due:
             self._make_ready(due)
+
+    def _without_copies(self, executions: Iterable[Execution]) -> list[Execution]:
+        """An object that was packed still looks scheduled, and so does a copy of a packed job."""
+        found: list[Execution] = []
+        for execution in executions:
+            if is_copy(execution) or execution.job.id in self._withheld:
+                self._withdraw(execution)
+            else:
+                found.append(execution)
+        return found
 
     def _is_withheld(self, execution: Execution, now_ms: int) -> bool:
         """Whether a due execution has expired, is paused, or waits for its debounce key.
@@ -456,13 +488,27 @@ class Scheduler(SchedulerHooks):
         return execution not in self._places or self._remove(execution)
 
     def withhold(self, executions: Sequence[Execution]) -> list[Execution]:
-        """Keep scheduled executions from claims until `unbind`. Returns those that no claim has."""
+        """Keep scheduled executions from claims until `restore`. Returns those that none has."""
+        executions = [self._current(one) for one in executions]
         # Callers are about to move these, and a worker of the old queue must not get one
         # afterwards.
         free = [one for one in executions if one not in self._places or self._remove(one)]
         for execution in free:
             self._places[execution] = None
+            if execution.job.recurrence is None:
+                self._withheld.add(execution.job.id)
         return free
+
+    def restore(self, executions: Sequence[Execution]) -> None:
+        """Undo `withhold`."""
+        self.unbind(executions)
+        self._withheld.difference_update([one.job.id for one in executions])
+        self.reschedule([self._current(one) for one in executions])
+
+    def _current(self, execution: Execution) -> Execution:
+        """Return the object of a copy's job, if that has been unpacked since."""
+        job = self._state.job_object(execution.job.id) if is_copy(execution) else None
+        return execution if job is None else self._state.executions_of(job)[0]
 
     def unbind(self, executions: Sequence[Execution]) -> None:
         """Forget executions whose claim now has its result."""
@@ -581,6 +627,12 @@ class Scheduler(SchedulerHooks):
             self._unblock(monotonic_ms)
         self.planner.step(now_ms)
         self._deadlines.advance(now_ms)
+        unpack_ms = self.windows.next_ms
+        if unpack_ms is not None and unpack_ms <= now_ms:
+            self.windows.advance(now_ms)
+        if monotonic_ms >= self._packing_check_ms and self._settings.packs:
+            self._packing_check_ms = monotonic_ms + _PACKING_CHECK_MS
+            self.is_packing = self._packer.check()
         more |= self.expirer.advance(now_ms, step)
         more |= self.declines.advance(now_ms, step)
         more |= self.leases.advance(monotonic_ms, step)
@@ -648,6 +700,7 @@ class Scheduler(SchedulerHooks):
             self.planner.next_ms(),
             self.expirer.next_ms(),
             self._deadlines.next_ms(),
+            self.windows.next_ms,
         ):
             if due_ms is not None:
                 at_ms = min(at_ms, monotonic_ms + due_ms - now_ms)

@@ -176,6 +176,12 @@ class SlotCount:
             for lane in islice(offers, self._examinable):
                 self._examinable -= 1
                 yield self._take_lane(lane), 1 if lane.batch is None else lane.batch.size
+        for packed in self._scheduler.windows.backlogs(queue):
+            first = packed.first
+            # A limit allows no more than the window's jobs, for which their lane has counted.
+            is_stopped = packed.lacks_room or first in self._scheduler.limits.gates.entries
+            if not (is_stopped or self._state.is_held_by_tenant(first)):
+                yield packed.count if is_wanted(ready.needs(first)) else 0, 1
         yield int(is_cut_short), 1  # so that a worker starts, whose claims examine the others
 
     def _take_key(self, key: str, right: KeyRight, jobs: int) -> int:

@@ -17,10 +17,12 @@ from timeball.cluster.dispatch.claims.lanes import Lane, Needs
 from timeball.cluster.dispatch.claims.roster import Mismatch, Profile
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.dispatch.recurring.catchup import undecided_occurrence
+from timeball.cluster.dispatch.windows import PackedBacklog
 from timeball.cluster.health.wait_causes import NOTICEABLE_MS, Cause
 from timeball.cluster.state.indexes import named_limits
 from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
 from timeball.cluster.state.indexes.named_limits import Obstacle
+from timeball.cluster.state.indexes.packed_jobs import is_copy, line_name
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.transitions import TERMINAL
@@ -143,6 +145,7 @@ class Diagnosis:
         if self._dispatcher.scheduler is not self._scheduler:  # the term ended between two slices
             return []
         found = [*self._of_not_due(queue), *self._of_due(queue, Counter(ignored))]
+        found += self._of_packed(queue, {one.cause for one in found})
         found += self._of_full(queue)
         found += self._of_parked_runs(queue)
         if waiting := self._scheduler.planner.waiting.by_queue.get(queue):
@@ -267,6 +270,13 @@ class Diagnosis:
         if paused := _of_queue_pause(self._state, queue, due_ms, self._now_ms):
             return paused
         job = execution.job
+        if is_copy(execution):  # it waits for the same as the first of its line
+            name = line_name(job, due_ms)
+            for packed in self._scheduler.windows.backlogs(queue):
+                first = packed.first
+                is_own = line_name(first.job, first.due_ms) == name
+                if is_own and (packed.lacks_room or not is_copy(first)):
+                    return self._of_backlog(packed)
         if (
             job in self._scheduler.planner.waiting.priorities
             and undecided_occurrence(job) is execution
@@ -280,6 +290,24 @@ class Diagnosis:
         if delay is not None and delay.cause in _SCALED_TO_ZERO:
             return self._at_key(*_key_of(execution), due_ms) or delay
         return delay
+
+    def _of_packed(self, queue: str, causes: Collection[Cause]) -> Iterator[Delay]:
+        """Add the due packed jobs to the `causes` that were found for their windows."""
+        for packed in self._first(queue, self._scheduler.windows.backlogs(queue)):
+            delay = self._of_backlog(packed)
+            if delay is not None and (packed.lacks_room or delay.cause in causes):
+                yield delay._replace(jobs=packed.count)
+
+    def _of_backlog(self, packed: PackedBacklog) -> Delay | None:
+        job = packed.first.job
+        due_ms = packed.first.due_ms
+        paused = _of_tenant_pause(self._state, job.tenant, self._now_ms)
+        paused = paused or _of_queue_pause(self._state, job.queue, due_ms, self._now_ms)
+        if paused or not packed.lacks_room:
+            return paused or (None if is_copy(packed.first) else self.of_execution(packed.first))
+        jobs = f"jobs of {job.options.task}" if job.options.task else "jobs"
+        subject = f"the memory for started {jobs}, such as those that will retry"
+        return Delay(Cause.QUEUE_FULL, self._now_ms - due_ms, subject)
 
     def _at_catch_up_limit(self, job: Job) -> Delay:
         rate = f"{self._state.settings.catch_up_per_s:,}"
@@ -507,7 +535,8 @@ class Diagnosis:
         now_ms = self._now_ms
         if table is not None and table.pause is not None:
             yield Delay(Cause.JOB_PAUSED, now_ms - table.pause.since_ms, str(execution.job.id))
-        if execution in self._scheduler.tenants.held:
+        is_packed = is_copy(execution) and execution.due_ms <= now_ms
+        if is_packed or execution in self._scheduler.tenants.held:
             yield from filter(None, [_of_tenant_pause(self._state, execution.job.tenant, now_ms)])
         for ticket in self._scheduler.limits.gates.tickets.get(execution, {}).values():
             obstacles = _obstacles(self._state, ticket.uses, now_ms)

@@ -32,6 +32,8 @@ MIN_OUT: Final = 24
 """A line may always have this many jobs out, so that a full queue drains."""
 LINE_BYTES: Final = 64 * 1024
 """A line, and the room for those jobs."""
+_MIN_FREED_BYTES: Final = 512
+"""Packing any job frees more than this."""
 _SCHEDULED: Final = ExecutionState.SCHEDULED
 
 
@@ -88,7 +90,7 @@ def pack_jobs(store: Store, operation: PackJobs) -> int:
 def _begin_line(store: Store, executions: list[Execution]) -> Line | None:
     """Return None if the line would take more than its jobs free, and there is no room for that."""
     first = executions[0]
-    growth = LINE_BYTES - EXECUTION_BYTES * len(executions)
+    growth = LINE_BYTES - _MIN_FREED_BYTES * len(executions)
     if growth > 0 and budget.refusal(store, first.job.queue, 0, growth) is not None:
         return None
     number = 0

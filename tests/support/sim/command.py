@@ -37,6 +37,8 @@ def main(arguments: list[str] | None = None) -> int:
             chosen = [liveness_plan(seed, asked.only) for seed in seeds]
         else:
             chosen = [plan(seed, asked.only, asked.features, limits) for seed in seeds]
+    if asked.force_packing:
+        chosen = [msgspec.structs.replace(one, packs=True) for one in chosen]
     failed = _run_all(chosen, asked)
     if asked.shrink and failed:
         _shorten(failed[0], asked)
@@ -60,6 +62,7 @@ def _parser() -> argparse.ArgumentParser:
         "--features", nargs="+", default=(), choices=[*FEATURES, EARLY_PAUSES], help="only these"
     )
     parser.add_argument("--default-limits", action="store_true", help="draw no limits")
+    parser.add_argument("--force-packing", action="store_true", help="let every seed pack")
     parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)))
     parser.add_argument("--traces", type=Path, default=Path("build/simulation"))
     parser.add_argument("--unsafe", choices=sorted(UNSAFE), help="inject a bug that has been fixed")
@@ -134,6 +137,7 @@ def _tell(outcome: Outcome, asked: argparse.Namespace) -> None:
     only = f" --only {' '.join(asked.only)}" if asked.only else ""
     only += f" --features {' '.join(asked.features)}" if asked.features else ""
     only += " --default-limits" if asked.default_limits else ""
+    only += " --force-packing" if asked.force_packing else ""
     only += " --liveness" if asked.liveness else ""
     print(f"seed {outcome.plan.seed} broke something:")
     for violation in outcome.violations[:10]:

@@ -113,6 +113,8 @@ class Plan(msgspec.Struct, frozen=True):
     """Each start of a node draws its setting from these, as in a rolling change."""
     crowded: bool = False
     """Whether the leader is crowded at a few leases a second, and overrun by a few enqueues."""
+    packs: bool = False
+    """Whether the leader packs every job and key that it can."""
     liveness: bool = False
     """Whether lasting faults follow the random ones; see `liveness.py`."""
 
@@ -202,7 +204,12 @@ def plan(
         proxy_hides_closes=proxy.random() < 0.3,
         election_timeouts_ms=(400, 800, 1_500) if is_patient else (),
         crowded=random.Random(f"{seed}/crowded").random() < 0.5,
+        packs=_packs(seed),
     )
+
+
+def _packs(seed: int) -> bool:
+    return random.Random(f"{seed}/packs").random() < 0.3
 
 
 def liveness_plan(seed: int, only: Collection[str] = ()) -> Plan:
@@ -225,5 +232,6 @@ def liveness_plan(seed: int, only: Collection[str] = ()) -> Plan:
         faults=faults,
         bytes_per_s=rng.choice(BYTES_PER_S),
         archive=rng.random() < 0.3,
+        packs=_packs(seed),
         liveness=True,
     )

@@ -14,6 +14,7 @@ from unittest import mock
 
 import msgspec
 
+from support.packing import FORCED
 from support.sim.archive import scaled_writes
 from support.sim.checks.cluster_pause import Maintainer
 from support.sim.checks.history import History
@@ -237,6 +238,10 @@ class Simulation:
             if plan.crowded:
                 few = {"crowded_leases_per_s": 1, "admitted_per_iteration": 1}
                 place.dispatch = msgspec.structs.replace(place.dispatch, **few)
+            if plan.packs:
+                # Its backlogs are small and its delays short, so even due jobs are packed.
+                packing = msgspec.structs.replace(FORCED, window=16, far_ms=-(10**9), ahead_ms=200)
+                place.dispatch = msgspec.structs.replace(place.dispatch, packing=packing)
             place.skew_ms, place.in_service = skew_ms, name in first
             if plan.has(UPGRADE) and name in first:
                 place.level = SERVED_LEVEL

@@ -59,7 +59,8 @@ def test_file_of_a_joining_node_names_the_cluster_id() -> None:
 
 
 def test_default_config_limits_equal_the_replicated_state_defaults() -> None:
-    assert LimitsSection().for_state() == ClusterSettings()
+    # The state's own defaults decide how old journals are applied, so this one could not rise.
+    assert LimitsSection().for_state() == ClusterSettings(max_pending=50_000_000)
 
 
 def test_example_config_is_valid(tmp_path: Path) -> None:
