@@ -18,6 +18,7 @@ from timeball.bench.harness.console import EXIT_BROKEN, Show, progress_printer, 
 from timeball.bench.load import headline as headlines
 from timeball.bench.load import peak as peaks
 from timeball.bench.load import scenarios
+from timeball.bench.load.backlogs import Backlog
 from timeball.bench.load.driver import Observed
 from timeball.bench.load.plan import ClientKind, Fleet, Mode
 from timeball.bench.load.plot import PlotUnavailable, plot, plot_overload
@@ -276,9 +277,23 @@ def burst(**given: Any) -> None:
     default=100_000,
 )
 @flag("--keyed", "Also measure jobs with idempotency keys.")
+@option(
+    "--backlog",
+    "Enqueue them as a task's calls. reminders: with keys, over 30 days. campaign: all due in one"
+    " second. due: due at once, without a worker.",
+    Backlog,
+)
+@option(
+    "--memory-mib",
+    "The memory that each node plans for. 0: its share of this machine's.",
+    click.IntRange(0),
+    default=0,
+)
 @combined(_open_loop, _plot_file, _json_file)
 def scale(**given: Any) -> None:
     """Measure memory, fire lag, snapshots and restarts with many pending executions."""
+    if given["keyed"] and given["backlog"]:
+        raise click.UsageError("--keyed cannot be used with --backlog, whose reminders have keys")
     _run("Scale", _at_rate(scenarios.scale), **given)
 
 

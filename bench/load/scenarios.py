@@ -10,6 +10,7 @@ import msgspec
 from timeball.bench.harness.console import Show, WorkloadFailed
 from timeball.bench.harness.probes import SNAPSHOT_BYTES, SNAPSHOT_S, Samples, take_snapshot
 from timeball.bench.load.accounting import out_of_order
+from timeball.bench.load.backlogs import Backlog, enqueue_backlog
 from timeball.bench.load.driver import RESTART_S, Driver, LoadRun, Observed, timed_restart
 from timeball.bench.load.plan import LIMIT, MAX_EXECUTIONS, ClientKind, Fleet, Mode, Plan
 from timeball.bench.load.results import (
@@ -84,6 +85,10 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the executions of a burst are runs of daily schedules."""
     keyed: bool = False
     """Whether each of the other pending jobs has an idempotency key."""
+    backlog: Backlog | None = None
+    """What the pending jobs are, if they come from a task's `enqueue_many`."""
+    memory_mib: int = 0
+    """If not 0, each node plans for this much memory."""
     lowest: float = 10_000.0
     highest: float = 60_000.0
     p99_ms: float = 25.0
@@ -120,6 +125,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
             urls=self.urls,
             names=tuple("abc"[: self.nodes]),
             limits=self.limits,
+            process={"memory_mib": self.memory_mib} if self.memory_mib else None,
             secure=self.secure,
             archive={"enabled": self.archive},
         )
@@ -180,6 +186,10 @@ async def _submit_far_ahead(
 async def fill(driver: Driver, options: Options) -> None:
     """Create the background jobs, which stay pending because they are due far ahead."""
     if not options.pending:
+        return
+    if options.backlog is not None:
+        client = await driver.runner.client(driver.urls)
+        await enqueue_backlog(client, options.backlog, options.pending, driver.show)
         return
     observed = await _submit_far_ahead(
         driver, options, options.pending, keyed=options.keyed, jobs_per_post=PRELOAD_JOBS_PER_POST
@@ -364,11 +374,13 @@ async def _measure_memory(driver: Driver, options: Options) -> Figures:
     await fill(driver, options)
     filled_s = time.monotonic() - began
     full = driver.usage()
+    counted = (await driver.view()).state_bytes or 0
     return {
         "pending": options.pending,
         "fill_s": round(filled_s, 2),
         "fill_stall_ms": _longest_stall(before, await driver.metrics()),
         "rss_mb": {name: usage.rss_mb for name, usage in full.items()},
+        "counted_bytes_per_pending": round(counted / max(1, options.pending)),
         "bytes_per_pending": {
             name: round((usage.rss_mb - empty[name].rss_mb) * 2**20 / max(1, options.pending))
             for name, usage in full.items()

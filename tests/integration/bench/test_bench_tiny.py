@@ -11,6 +11,7 @@ import pytest
 import pytest_asyncio
 
 from timeball.bench.load import scenarios
+from timeball.bench.load.backlogs import enqueue_backlog
 from timeball.bench.load.driver import WorkloadFailed
 from timeball.bench.load.headline import fleet_summary
 from timeball.bench.load.peak import overload, peak
@@ -19,6 +20,7 @@ from timeball.bench.load.plot import plot, plot_overload
 from timeball.bench.load.results import MUST_BE_ZERO, violations
 from timeball.bench.load.scenarios import Options, scale
 from timeball.bench.load.verdict import judge
+from timeball.client.testing import VirtualCluster
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.raft.config import CommitSettings
 
@@ -231,6 +233,19 @@ async def test_scale_benchmark_measures_pending_executions_snapshots_and_restart
     assert figures["rss_mb"]["leader"] > 0
     assert figures["commit_ms"]["p50"] > 0
     assert figures["settings"]["nodes"]["fsync"] is True
+
+
+@pytest.mark.parametrize(
+    ("backlog", "due", "keys"), [("reminders", 0, 30), ("campaign", 0, 0), ("due", 30, 0)]
+)
+async def test_scale_benchmark_enqueues_each_kind_of_backlog(backlog, due, keys) -> None:
+    async with VirtualCluster() as cluster:
+        client = cluster.client()
+        await enqueue_backlog(client, backlog, 30, show)
+        queue = await client.queue("waiting")
+        jobs = [job async for job in client.jobs(queue="waiting")]
+    assert (queue.scheduled, queue.ready) == (30, due)
+    assert len({job.idempotency_key for job in jobs} - {None}) == keys
 
 
 async def test_benchmarks_reject_options_that_they_cannot_measure(
