@@ -71,6 +71,7 @@ INSTANTS = {
 OWN_RULES = (
     "ui_url",
     "include_output",
+    "by",
     "condition",
     "counted_at",
     *("schedule", "payload", "result", "start", "until", "after", "cursor", "job"),
@@ -359,7 +360,7 @@ class Fuzzed:
                 checkpoint = "a" if case.body["action"] == "retry_parked" else None
                 case.body |= {"from_checkpoint": checkpoint, "difference": None}
             if case.path.startswith("/v1/notification-rules"):
-                case.body |= RULE | {"ui_url": "", "include_output": False}
+                case.body |= RULE | {"ui_url": "", "include_output": False, "by": ""}
             if case.path.endswith("/reply"):
                 case.query = {"message_id": "m"}
             if case.path in ("/v1/messages", "/v1/requests"):

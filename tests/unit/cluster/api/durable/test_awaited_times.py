@@ -92,10 +92,11 @@ async def test_a_limited_key_neither_waits_for_nor_sees_a_schedule_of_another_qu
 
     outsider = await limited("outsider", "work", "submit", "read", queues=["mail"])
     run = await Run.start(outsider)
-    errors = [
-        (await run.write(name, "call", awaited_schedule=name, at=times[0])).checkpoint.error
+    written = [
+        (await run.write(name, "call", awaited_schedule=name, at=times[0])).checkpoint
         for name in ("rates", "absent")
     ]
+    errors = [checkpoint and checkpoint.error for checkpoint in written]
     assert [error and error.error_type for error in errors] == ["NoRun"] * 2
     assert errors[0].message.replace("rates", "absent") == errors[1].message
 
