@@ -68,7 +68,7 @@ def test_seeded_edits_follow_the_model(first):
         tell(edit_story(seed))
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", [*range(5), 395])
 def test_backfills_follow_the_model_under_each_overlap_policy(seed):
     tell_backfills(backfill_story(seed))
 

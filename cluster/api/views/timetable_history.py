@@ -143,7 +143,8 @@ def _without(recurrence: Recurrence, times: list[int]) -> list[OccurrenceOutcome
         if timetable is None:
             history += [] if within and entry.count == 1 else [entry]
             continue
-        cuts = [time_ms for time_ms in within if walk(timetable, time_ms - 1, time_ms, 1)]
+        ends = (entry.first_ms, entry.last_ms)  # after an edit in a pause, it may not name these
+        cuts = [x for x in within if x in ends or walk(timetable, x - 1, x, 1)]
         if not cuts:
             history.append(entry)
             continue
