@@ -208,10 +208,12 @@ APPLICATION = (
         f"{ENGINE}::Engine._apply",
         "            self._set_applied_index(entry.index)\n"
         "            self.snapshotter.grown_bytes += len(entry.data)\n"
+        "            self.snapshotter.replay_s += self.apply_s\n"
         "            self.stats.entries_applied += 1\n"
         "            for observer in self._observers:\n"
         "                observer.on_applied(entry.index, entry.term, entry.data, applied)\n",
         "            self.snapshotter.grown_bytes += len(entry.data)\n"
+        "            self.snapshotter.replay_s += self.apply_s\n"
         "            self.stats.entries_applied += 1\n"
         "            for observer in self._observers:\n"
         "                observer.on_applied(entry.index, entry.term, entry.data, applied)\n"

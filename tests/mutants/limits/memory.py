@@ -104,7 +104,7 @@ RULES = (
         "archived-letters-exceed-max-pending",
         "A full cluster replays no archived dead letter.",
         f"{LETTERS}::_has_capacity",
-        "len(store.pending) < store.settings.max_pending",
+        "len(store.pending) + store.packed.count < store.settings.max_pending",
         "True",
         ["test_archived_dead_letter_is_not_replayed_into_a_full_cluster"],
     ),

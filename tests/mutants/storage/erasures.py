@@ -23,8 +23,8 @@ RULES = (
         "erased-keys-are-free",
         "The idempotency key of an erased job still recognises a repeat.",
         "cluster/state/indexes/idempotency_keys.py::IdempotencyKeys.find",
-        "not self.has_hashes",
-        "True",
+        "if self.has_hashes:",
+        "if False:",
         ["test_no_repeated_request_runs_an_erased_job_again"],
     ),
     Mutant(

@@ -204,7 +204,7 @@ def plan(
         proxy_hides_closes=proxy.random() < 0.3,
         election_timeouts_ms=(400, 800, 1_500) if is_patient else (),
         crowded=random.Random(f"{seed}/crowded").random() < 0.5,
-        packs=_packs(seed),
+        packs=not (only or features) and _packs(seed),
     )
 
 
