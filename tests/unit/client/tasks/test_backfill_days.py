@@ -5,8 +5,9 @@ from datetime import UTC, date, datetime, timedelta
 import pytest
 
 from timeball import App, Cron, NonRetryable, current_execution, task
-from timeball.client import InvalidRequest, NewStep, NotFound, Worker
+from timeball.client import Conflict, InvalidRequest, NewStep, NotFound, Worker
 from timeball.client.runners.attempt import environment
+from timeball.cluster.state.schema.feature_levels import REPEATS
 
 START = datetime(2027, 1, 10, 12, tzinfo=UTC)
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
@@ -211,6 +212,19 @@ async def test_repeat_does_not_take_the_id_of_a_scheduled_time(timeball_cluster)
     ids_ms = [int(x.partition("-")[2]) for x in (await client.backfill_job(job, **span)).created]
     assert min(ids_ms) < (START + HOUR).timestamp() * 1_000 < max(ids_ms)
     assert all(id_ms % 3_600_000 for id_ms in ids_ms)
+
+
+async def test_cluster_with_an_older_node_takes_dates_and_refuses_the_options(timeball_cluster):
+    client, state = timeball_cluster.client(), timeball_cluster._node.group.state
+    state._store.level = state.supported_level = REPEATS - 1
+    job = (await client.put_job("sync", schedule=Cron("@daily"))).job_id
+    span = {"start": january(10), "until": january(10)}
+    (created,) = (await client.backfill_job(job, **span)).created
+    await client.cancel_execution(created)
+    assert (await client.backfill_job(job, **span)).existing == [created]
+    for options in ({"again": True}, {"at_once": 2}):
+        with pytest.raises(Conflict, match="`again` or `at_once`"):
+            await client.backfill_job(job, **span, **options)
 
 
 def test_commands_get_the_time_of_a_repeat(timeball_recording):
