@@ -15,6 +15,8 @@ import os, select, selectors, signal, socket, sys
 import asyncio, multiprocessing.connection, subprocess  # these choose by sys.platform
 
 selectors.DefaultSelector = selectors.SelectSelector
+# Windows has `kill` too, but this system's looks up the hidden SIGKILL.
+subprocess.Popen.kill = lambda process, kill=signal.SIGKILL: process.send_signal(kill)
 for module, names in (
     (select, "poll epoll kqueue devpoll"),
     (os, "fork register_at_fork sysconf killpg setsid getpgid pidfd_open memfd_create fdatasync"),
