@@ -4,7 +4,7 @@ Hooks, middleware and encoding run at the call, as for the cluster. So their err
 the transaction back.
 """
 
-import uuid
+import os
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any
@@ -17,12 +17,35 @@ from timeball.client.api.creates import Creates
 from timeball.client.api.current import configured_middleware
 from timeball.client.definitions.headers import ignoring_headers
 from timeball.client.messages import JobCreated, NewJob, WorkflowCreated
+from timeball.client.outbox.errors import NotCommitted
 from timeball.client.outbox.table import NewRow
 from timeball.client.outbox.validation import job_row, message_row, workflow_row
 from timeball.client.transport.encoding import encode_batches
 
 AfterCommit = Callable[[Callable[[], object]], Awaitable[None]]
 """Has a function called when the caller's transactions have committed."""
+
+
+class _Pending(str):
+    """A status that can be logged. `== "duplicate"` raises, as False would be only a guess."""
+
+    __slots__ = ()
+    __hash__ = str.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        if other in ("created", "duplicate"):
+            raise NotCommitted(
+                "in a transaction, a call with a key cannot tell yet whether it is a duplicate. "
+                "Without an outbox, read its status after atomic(); with one, read that of "
+                "Outbox.created(job.id) after the commit"
+            )
+        return str.__eq__(self, other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+
+PENDING = _Pending("pending")
 
 
 class _Keys(msgspec.Struct):
@@ -47,7 +70,7 @@ class Deferred(Creates):
         self._key = key
         self._is_blocking = blocking
         self.pending: set[str] = set()
-        """The provisional ids of the calls that may be duplicates. Their handles are "pending"."""
+        """The provisional ids of the calls that may be duplicates. Their status is `PENDING`."""
 
     @property
     def is_blocking(self) -> bool:
@@ -67,7 +90,7 @@ class Deferred(Creates):
         """Have `update` called with the response for a provisional id, if this process gets it."""
 
     def new_request_id(self) -> str:
-        return uuid.uuid4().hex
+        return os.urandom(16).hex()  # a user's test may have fixed `uuid4`
 
     async def _create_one(self, request_id: str | None, job: NewJob) -> JobCreated:
         row = job_row(self._encoded_job(request_id, job))

@@ -33,7 +33,7 @@ from timeball.client.messages import (
 from timeball.client.outbox.adapters import borrow
 from timeball.client.outbox.adapters.base import Borrowed
 from timeball.client.outbox.at_commit import check_storable
-from timeball.client.outbox.deferred import Deferred
+from timeball.client.outbox.deferred import PENDING, Deferred
 from timeball.client.outbox.destination import (
     for_enqueue,
     for_id,
@@ -94,7 +94,7 @@ class _Run:
     def __post_init__(self) -> None:
         if isinstance(self._destination, Deferred):
             if self.workflow_id in self._destination.pending:
-                vars(self)["status"] = "pending"
+                vars(self)["status"] = PENDING
             self._destination.when_created(self.workflow_id, self._become)
 
     def _become(self, created: WorkflowCreated) -> None:

@@ -1,6 +1,7 @@
 """The id of a job in an outbox is valid from the commit on."""
 
 import json
+import uuid
 from datetime import timedelta
 
 import msgspec
@@ -167,8 +168,21 @@ def test_call_with_a_key_does_not_claim_to_have_created_a_job(shop):
         assert (plain.status, flow.enqueue().status) == ("created", "created")
     for handle in (job, of_batch, run):
         assert (handle.status, json.dumps(handle.status)) == ("pending", '"pending"')
+        assert handle.status != "refused"
+        with pytest.raises(NotFound, match="cannot tell yet"):
+            _ = handle.status == "duplicate"
+        with pytest.raises(NotFound, match="cannot tell yet"):
+            _ = handle.status != "created"
     assert msgspec.json.decode(msgspec.json.encode(job), type=JobCreated).execution_id == job.id
     assert shop.outbox.created(job.id).status == "duplicate"
+
+
+def test_messages_stay_distinct_in_a_test_that_fixes_uuid4(shop, monkeypatch):
+    monkeypatch.setattr(uuid, "uuid4", lambda: uuid.UUID(int=1))
+    with shop.connection:
+        send = shop.send.using(shop.connection)
+        jobs = [send.send_or_start("7", "note", text, args=(7,)) for text in ("a", "b")]
+    assert [shop.outbox.created(job.id).status for job in jobs] == ["created", "created"]
 
 
 def test_repeat_with_a_request_id_creates_no_second_job(shop):
