@@ -228,9 +228,8 @@ class Client(
 
     async def _create_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:
         """Send one job, alone or in a request that it shares with concurrent calls."""
-        body = self._encoded_job(
-            request_id, job
-        )  # first, so that a bad value fails only its own call
+        # It is encoded first, so that a bad value fails only its own call.
+        body = self._encoded_job(request_id, job)
         if self._batchers is None or request_id is not None:  # a shared request has its own id
             created = await self._create("/v1/jobs", messages.JobCreated, body, request_id)
         else:

@@ -44,7 +44,7 @@ class Creates:
     drops_request_ids: bool = False
     """Whether its creates become rows of an outbox, which are sent without a request id."""
     is_transactional: bool = False
-    """Whether its creates write to an outbox (for the worker)."""
+    """Whether a rollback may undo its creates, so that a durable task's replay repeats them."""
     _middleware: Sequence[CreateMiddleware]
 
     @abstractmethod

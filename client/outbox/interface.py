@@ -30,7 +30,7 @@ class Destination(Protocol):
 
     @property
     def creates(self) -> Creates:
-        """Takes jobs, workflows, and messages that may start a job."""
+        """Takes new jobs: the client for `ToCluster`, and else the destination itself."""
 
     @property
     def client(self) -> Client | SyncClient:

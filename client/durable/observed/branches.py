@@ -11,7 +11,7 @@ which says which of two events in this process came first. Example:
 
 The timer `encloses` both tasks, because it is older. What the root did before tick 8 `is_ordered`
 before all that they do, but the two may overtake each other in a replay. While `pack` waits for a
-message and `label` reads a socket, the root `is_working`, and so must not suspend.
+message and `label` reads a socket, the family `is_working`, so the run must not suspend.
 
 The answers come from the records of `base.task_tree` and `timers`. Those are complete only in an
 *observed* loop, which is the worker's. A plain handler may run a loop of its own. That one serves

@@ -92,7 +92,7 @@ TIMERS: WeakKeyDictionary[Task, WeakKeyDictionary[HandlerTimer, int]] = WeakKeyD
 
 
 def observe_handlers(loop: asyncio.AbstractEventLoop) -> None:
-    """Record the tasks and timers of a loop's handlers from now on, and contain their exits."""
+    """Record the timers of a loop's handlers from now on. `contain_exits` records their tasks."""
     if is_observed(loop):
         return
     contain_exits(loop)

@@ -1,6 +1,6 @@
 """Counts the durable calls of one lease that have begun, and have not returned yet.
 
-Such a call is in one of three states:
+Such a call is in one of three states. `head_start` is notified, as it times the work between calls.
 
     in flight   It runs its function, or sends a write. A suspension now would lose its result.
     parked      It is async, and waits for a future. (A parked *run* is something else: one that
@@ -26,7 +26,7 @@ from timeball.client.handlers.context import ExecutionContext, post
 
 
 class Parked(NamedTuple):
-    """An async call that waits. If it `is_held`, it waits for the replay, not for the cluster."""
+    """An async call that waits. It `is_held` in `Waits.until_released` and `until_interrupted`."""
 
     names: Sequence[str]
     task: Task
@@ -62,7 +62,7 @@ class OpenCalls:
         self.sleeping = 0
         """How many are in `Waits.sleep_in_worker`."""
         self.leaving = 0
-        """How many are in `Waits.hand_over`."""
+        """How many are in `Waits.hand_over`: they have asked the run to suspend."""
         self.to_cancel: dict[Task, CleanupPoint] = {}
         """The tasks in `Waits.until_cancelled`."""
         self._context = context

@@ -5,12 +5,12 @@ until a waiting call returns; `open_calls` has those calls. Python has no event 
 module checks repeatedly: `check_soon` in the event loop, and `block` in each waiting thread.
 
 A replay may first have to repeat something that an earlier run has seen. So the first of these
-applies:
+applies. A run that must leave its worker goes to rule 7 without waiting for its branches to rest.
 
     1. A stored time limit is over: it expires.                            `interruptions`
-    2. An outcome waits for one that has not come: that one is given up.   `sequencer`
+    2. The next outcome in the recorded order has not come: it is skipped. `sequencer`
     3. The replay of a cancelled job is at its end: it is cancelled.       `cleanup`
-    4. A new call waits for stored calls: those are not coming.            `catch_up`
+    4. A new call waits for stored calls that no branch makes: a mismatch. `catch_up`
     5. A call waits to be interrupted again: that is given up.             `interruptions`
     6. The replay would be expensive: the run *stays* in its worker.       `idleness`, `head_start`
     7. The run suspends: the handler's task is cancelled, and its threads get `Suspended`.
@@ -78,7 +78,7 @@ class Suspender(RunPart):
     def __init__(self, core: RunCore, interruptions: Interruptions) -> None:
         super().__init__(core)
         self.before_suspending: Action = lambda: None
-        """Called when the branches are at rest, to queue facts."""
+        """Called at rest to queue *facts*, the checkpoints that Timeball writes for a replay."""
         self.on_suspending: Action = lambda: None
         """Called when the run suspends for its waits, so it has replayed all that it can."""
         self.stuck_tasks: list[Task] = []
