@@ -5,7 +5,6 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
-from enum import Enum
 from functools import reduce
 from operator import getitem
 from typing import Any, TypedDict
@@ -39,15 +38,7 @@ from timeball.client.tasks.time_zones import in_zone_of
 from timeball.client.values.task_aliases import record_aliases
 from timeball.client.values.unchecked import CheckArguments
 
-
-class _Keep(Enum):
-    KEEP = "KEEP"
-
-    def __repr__(self) -> str:
-        return self.name
-
-
-KEEP: Any = _Keep.KEEP
+KEEP: Any = sentinel("KEEP")
 """The default of an option for which None removes the task's or the app's value."""
 
 # Signatures name the common options, so that an editor shows those first. The classes `Other…`
