@@ -4,13 +4,14 @@ A job's way begins here. Each method drops the recurring schedule of the decorat
 runs once. It chooses the destination: the cluster, unless a database transaction is open. Then it
 runs a coroutine of `sending`.
 
-Each method has an overload for async functions, so that the handle of an `async def` task has the
-type of the awaited result, and not of the coroutine. The leading parameters are positional-only,
-because every keyword belongs to the user's function.
+The leading parameters are positional-only, because every keyword belongs to the user's function.
 """
 
+# A handle's class depends on `blocking`, so the coroutines below these methods return `Any`.
+# mypy: warn-return-any=False
+
 from collections.abc import Coroutine
-from typing import Any, Self, overload
+from typing import Any, Protocol, Self, overload
 
 from timeball.client.api.inheritance import with_inherited
 from timeball.client.api.sync_client import run_sync
@@ -33,16 +34,28 @@ from timeball.client.tasks.sending import (
 from timeball.client.transport.outage import drop_frames
 
 
+class WithResult[T](Protocol):
+    """A task whose jobs have a result of type `T`. For an async function, that is the awaited type.
+
+    It is the type of `self` in the methods that return a handle or a result. Otherwise each of them
+    would need the two overloads of `_awaited`.
+    """
+
+    def _awaited(self) -> EnqueueMethods[..., T]: ...
+    async def _enqueue(self, args: Any, kwargs: Any, *, blocking: bool) -> Any: ...
+
+
 class EnqueueMethods(TaskBase[P, R]):
     """A base of `Task`."""
 
     @overload
-    def enqueue[T](
-        self: EnqueueMethods[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> SyncTaskJob[T]: ...
+    def _awaited[T](self: EnqueueMethods[P, Coroutine[Any, Any, T]]) -> EnqueueMethods[P, T]: ...
     @overload
-    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> SyncTaskJob[R]: ...
-    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Any:
+    def _awaited(self) -> EnqueueMethods[P, R]: ...
+    def _awaited(self) -> Any:
+        return self
+
+    def enqueue[T](self: WithResult[T], /, *args: P.args, **kwargs: P.kwargs) -> SyncTaskJob[T]:
         """Create a job that calls the function once with these arguments, also if it is periodic.
 
         It uses `current_sync_client`, and blocks until the cluster has stored the job. It also
@@ -62,13 +75,7 @@ class EnqueueMethods(TaskBase[P, R]):
             drop_frames(error)  # the client's own frames do not explain an outage
             raise
 
-    @overload
-    async def aenqueue[T](
-        self: EnqueueMethods[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> TaskJob[T]: ...
-    @overload
-    async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskJob[R]: ...
-    async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Any:
+    async def aenqueue[T](self: WithResult[T], /, *args: P.args, **kwargs: P.kwargs) -> TaskJob[T]:
         """Like `enqueue`, for async code. It uses `current_client`."""
         try:
             return await self._enqueue(args, kwargs, blocking=False)
@@ -101,46 +108,25 @@ class EnqueueMethods(TaskBase[P, R]):
             raise TypeError(f"{task.name}: a job of a batch has no request_id; use idempotency_key")
         return PreparedCall(task, task._new_job(args, kwargs, options))
 
-    @overload
     def enqueue_many[T](
-        self: EnqueueMethods[P, Coroutine[Any, Any, T]],
-        calls: Calls,
-        /,
-        *,
-        when_full: WhenFull = "refuse",
-    ) -> JobsOf[SyncTaskJob[T]]: ...
-    @overload
-    def enqueue_many(
-        self, calls: Calls, /, *, when_full: WhenFull = "refuse"
-    ) -> JobsOf[SyncTaskJob[R]]: ...
-    def enqueue_many(self, calls: Calls, /, *, when_full: WhenFull = "refuse") -> Any:
+        self: WithResult[T], calls: Calls, /, *, when_full: WhenFull = "refuse"
+    ) -> JobsOf[SyncTaskJob[T]]:
         """Enqueue one job per call, in batches. See `submit_many` for the arguments and result."""
-        return run_sync(self._enqueue_many(calls, when_full, blocking=True))
+        return run_sync(self._awaited()._enqueue_many(calls, when_full, blocking=True))
 
-    @overload
     async def aenqueue_many[T](
-        self: EnqueueMethods[P, Coroutine[Any, Any, T]],
-        calls: Calls,
-        /,
-        *,
-        when_full: WhenFull = "refuse",
-    ) -> JobsOf[TaskJob[T]]: ...
-    @overload
-    async def aenqueue_many(
-        self, calls: Calls, /, *, when_full: WhenFull = "refuse"
-    ) -> JobsOf[TaskJob[R]]: ...
-    async def aenqueue_many(self, calls: Calls, /, *, when_full: WhenFull = "refuse") -> Any:
+        self: WithResult[T], calls: Calls, /, *, when_full: WhenFull = "refuse"
+    ) -> JobsOf[TaskJob[T]]:
         """Like `enqueue_many`, for async code."""
-        return await self._enqueue_many(calls, when_full, blocking=False)
+        return await self._awaited()._enqueue_many(calls, when_full, blocking=False)
 
     async def _enqueue_many(self, calls: Calls, when_full: WhenFull, *, blocking: bool) -> Any:
         task = self._once()
         destination = await for_enqueue(self._connection, self.app, blocking=blocking)
         return await send_jobs(task, destination, checked_calls(task, calls, when_full))
 
-    @overload
     def send_or_start[T](
-        self: EnqueueMethods[P, Coroutine[Any, Any, T]],
+        self: WithResult[T],
         key: str,
         topic: str,
         value: Any = None,
@@ -149,30 +135,7 @@ class EnqueueMethods(TaskBase[P, R]):
         args: CallArguments = (),
         message_id: str | None = None,
         value_type: Any = None,
-    ) -> SyncTaskJob[T]: ...
-    @overload
-    def send_or_start(
-        self,
-        key: str,
-        topic: str,
-        value: Any = None,
-        /,
-        *,
-        args: CallArguments = (),
-        message_id: str | None = None,
-        value_type: Any = None,
-    ) -> SyncTaskJob[R]: ...
-    def send_or_start(
-        self,
-        key: str,
-        topic: str,
-        value: Any = None,
-        /,
-        *,
-        args: CallArguments = (),
-        message_id: str | None = None,
-        value_type: Any = None,
-    ) -> Any:
+    ) -> SyncTaskJob[T]:
         """Send a message to the unfinished job of a key, and first enqueue it if there is none.
 
         Both are one operation, which uses an outbox like `enqueue`. The handle is `merged` if the
@@ -189,14 +152,13 @@ class EnqueueMethods(TaskBase[P, R]):
             KeyReused: A job of another task or queue has the key.
             Conflict: The job has too many unread messages.
         """
-        task = self._once().with_options(idempotency_key=key)
-        destination = run_sync(for_enqueue(self._connection, self.app, blocking=True))
+        task = self._awaited()._once().with_options(idempotency_key=key)
+        destination = run_sync(for_enqueue(task._connection, task.app, blocking=True))
         message = {"message_id": message_id, "value_type": value_type}
         return run_sync(send_with_message(task, destination, args, topic, value, **message))
 
-    @overload
     async def asend_or_start[T](
-        self: EnqueueMethods[P, Coroutine[Any, Any, T]],
+        self: WithResult[T],
         key: str,
         topic: str,
         value: Any = None,
@@ -205,43 +167,14 @@ class EnqueueMethods(TaskBase[P, R]):
         args: CallArguments = (),
         message_id: str | None = None,
         value_type: Any = None,
-    ) -> TaskJob[T]: ...
-    @overload
-    async def asend_or_start(
-        self,
-        key: str,
-        topic: str,
-        value: Any = None,
-        /,
-        *,
-        args: CallArguments = (),
-        message_id: str | None = None,
-        value_type: Any = None,
-    ) -> TaskJob[R]: ...
-    async def asend_or_start(
-        self,
-        key: str,
-        topic: str,
-        value: Any = None,
-        /,
-        *,
-        args: CallArguments = (),
-        message_id: str | None = None,
-        value_type: Any = None,
-    ) -> Any:
+    ) -> TaskJob[T]:
         """Like `send_or_start`, for async code."""
-        task = self._once().with_options(idempotency_key=key)
-        destination = await for_enqueue(self._connection, self.app, blocking=False)
+        task = self._awaited()._once().with_options(idempotency_key=key)
+        destination = await for_enqueue(task._connection, task.app, blocking=False)
         message = {"message_id": message_id, "value_type": value_type}
         return await send_with_message(task, destination, args, topic, value, **message)
 
-    @overload
-    def job[T](
-        self: EnqueueMethods[P, Coroutine[Any, Any, T]], job_id: str, /
-    ) -> SyncTaskJob[T]: ...
-    @overload
-    def job(self, job_id: str, /) -> SyncTaskJob[R]: ...
-    def job(self, job_id: str, /) -> Any:
+    def job[T](self: WithResult[T], job_id: str, /) -> SyncTaskJob[T]:
         """Return the handle of one of this task's jobs, given the `id` of an earlier handle.
 
         A job is this task's if it has its name or an alias, and is in its queue or from its app.
@@ -253,47 +186,27 @@ class EnqueueMethods(TaskBase[P, R]):
         Raises:
             NotFound: There is no such job, it is no longer retained, or it is another task's.
         """
-        return run_sync(find_job(self, job_id, blocking=True))
+        return run_sync(find_job(self._awaited(), job_id, blocking=True))
 
-    @overload
-    async def ajob[T](
-        self: EnqueueMethods[P, Coroutine[Any, Any, T]], job_id: str, /
-    ) -> TaskJob[T]: ...
-    @overload
-    async def ajob(self, job_id: str, /) -> TaskJob[R]: ...
-    async def ajob(self, job_id: str, /) -> Any:
+    async def ajob[T](self: WithResult[T], job_id: str, /) -> TaskJob[T]:
         """Like `job`, for async code."""
-        return await find_job(self, job_id, blocking=False)
+        return await find_job(self._awaited(), job_id, blocking=False)
 
-    @overload
     def get_result[T](
-        self: EnqueueMethods[P, Coroutine[Any, Any, T]],
-        execution_id: str,
-        /,
-        *,
-        wait_ms: Duration | None = None,
-    ) -> T: ...
-    @overload
-    def get_result(self, execution_id: str, /, *, wait_ms: Duration | None = None) -> R: ...
-    def get_result(self, execution_id: str, /, *, wait_ms: Duration | None = None) -> Any:
+        self: WithResult[T], execution_id: str, /, *, wait_ms: Duration | None = None
+    ) -> T:
         """Wait for an execution and return its result: `result` with the current client."""
-        destination = for_id(execution_id, self.app, blocking=True)
-        return run_sync(result_by_id(self, destination, execution_id, wait_limit(wait_ms)))
+        task = self._awaited()
+        destination = for_id(execution_id, task.app, blocking=True)
+        return run_sync(result_by_id(task, destination, execution_id, wait_limit(wait_ms)))
 
-    @overload
     async def aget_result[T](
-        self: EnqueueMethods[P, Coroutine[Any, Any, T]],
-        execution_id: str,
-        /,
-        *,
-        wait_ms: Duration | None = None,
-    ) -> T: ...
-    @overload
-    async def aget_result(self, execution_id: str, /, *, wait_ms: Duration | None = None) -> R: ...
-    async def aget_result(self, execution_id: str, /, *, wait_ms: Duration | None = None) -> Any:
+        self: WithResult[T], execution_id: str, /, *, wait_ms: Duration | None = None
+    ) -> T:
         """Like `get_result`, for async code."""
-        destination = for_id(execution_id, self.app, blocking=False)
-        return await result_by_id(self, destination, execution_id, wait_limit(wait_ms))
+        task = self._awaited()
+        destination = for_id(execution_id, task.app, blocking=False)
+        return await result_by_id(task, destination, execution_id, wait_limit(wait_ms))
 
     def _once(self) -> Self:
         """Return the task without the recurring schedule of its decorator.

@@ -53,14 +53,18 @@ def _definitions(body: Sequence[ast.stmt], module: str) -> Iterator[Definition]:
 
 def _return_type(overloads: list[Any]) -> ast.expr:
     """Return the union of what overloads return once awaited, except for a special `self`."""
-    general = [
-        each.returns
-        for each in overloads
-        if not any(x.arg == "self" and x.annotation for x in each.args.posonlyargs + each.args.args)
-    ]
+    general = [each.returns for each in overloads if not _has_special_self(each.args)]
     types = [re.sub(r"^Coroutine\[Any, Any, (.*)\]$", r"\1", ast.unparse(x)) for x in general]
     types = types or ["None"]  # a constructor
     return ast.parse(" | ".join(dict.fromkeys(types)), mode="eval").body
+
+
+def _has_special_self(arguments: ast.arguments) -> bool:
+    """`WithResult` is not special, because every task is one."""
+    return any(
+        x.arg == "self" and x.annotation and not ast.unparse(x.annotation).startswith("WithResult[")
+        for x in arguments.posonlyargs + arguments.args
+    )
 
 
 def _source_of(module: str) -> Path:

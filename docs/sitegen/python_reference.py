@@ -235,7 +235,7 @@ class Reference:
         elif keywords:
             shown.append("*")
         shown += keywords + (["**" + show_argument(rest, None)] if rest else [])
-        if shown[:1] in (["self"], ["cls"]):
+        if positional and positional[0].arg in ("self", "cls"):
             return shown[2:] if shown[1:2] == ["/"] else shown[1:]
         return shown
 

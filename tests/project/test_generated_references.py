@@ -63,7 +63,7 @@ def test_signatures_list_job_options_with_their_defaults(reference):
 
 
 def test_an_overloaded_method_shows_what_it_returns(reference):
-    assert ") -> TaskJob[R] | SyncTaskJob[R]\n" in reference.pages()["tasks.md"]
+    assert ") -> TaskJob[T] | SyncTaskJob[T]\n" in reference.pages()["tasks.md"]
 
 
 def test_the_workers_options_are_grouped_and_their_notes_are_sentences():
