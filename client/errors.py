@@ -34,6 +34,7 @@ from typing import Any, ClassVar, Self
 import msgspec
 
 from timeball.client.messages import FieldError, Problem, WriteOutcome
+lazy from timeball.client.messages.validation import UNKNOWN_FIELD
 
 PROBLEM_PREFIX = "urn:timeball:problem:"
 INBOX_FULL = "inbox_full"
@@ -349,8 +350,11 @@ def from_problem(problem: Problem) -> TimeballError:
     """Convert a problem document to its exception."""
     # A newer node may send a type that this release does not know.
     kind = _CLASSES.get(problem.type, TimeballError)
+    detail = problem.detail or problem.title
+    if any(each.detail == UNKNOWN_FIELD for each in problem.errors):
+        detail += "; if the cluster runs an older release, upgrade every node to use it"
     error = kind(
-        problem.detail or problem.title,
+        detail,
         errors=problem.errors,
         retry_after_ms=problem.retry_after_ms,
         leader=problem.leader,
