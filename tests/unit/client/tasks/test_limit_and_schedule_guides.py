@@ -1,7 +1,9 @@
 """The samples of the guides to limits and schedules that no script on their page calls."""
 
+import sqlite3
 import sys
 from collections import Counter
+from contextlib import closing
 from datetime import datetime, timedelta
 from itertools import pairwise
 from types import ModuleType
@@ -40,6 +42,17 @@ def test_schedules_of_the_guide_fire(load, capsys):
     orders = [f"orders from {since} until {until}" for since, until in pairwise(hours)]
     assert [line for line in lines if line in orders] == orders
     assert [line for line in lines if line not in orders] == ["report for Monday", "digest for eu"]
+
+
+def test_backfill_of_the_pipeline_loads_each_day_of_march(load, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    [tasks] = load("pipelines", "tasks")
+    with SyncVirtualCluster(tasks=tasks.app, start="2025-04-01T12:00Z") as cluster:
+        load("pipelines", "backfill")
+        cluster.advance(minutes=1)
+    with closing(sqlite3.connect("warehouse.db")) as db:
+        rows = db.execute("SELECT * FROM revenue JOIN rates USING (day) ORDER BY day").fetchall()
+    assert rows == [(f"2025-03-{day:02}", 100.0 * day, 1.1) for day in range(1, 31)]
 
 
 def test_an_upgraded_customer_has_a_new_rate_and_the_same_concurrency(load):
