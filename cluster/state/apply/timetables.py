@@ -30,6 +30,7 @@ from timeball.cluster.state.indexes.dedup import RememberedRequest
 from timeball.cluster.state.model.backfills import affects_health
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import (
+    Backfills,
     Execution,
     ExecutionState,
     Job,
@@ -133,11 +134,8 @@ def _advance(store: Store, item: _Step) -> AdvanceResult:
     came_due = _create_occurrences(store, job, item)
     if item.outcomes:
         _record_outcomes(store, job, recurrence, item)
-    backfills = recurrence.backfills
-    if backfills is not None and came_due and store.level >= feature_levels.YIELDING_BACKFILLS:
-        backfills.latest_ms = 0
-        if backfills.waiting:
-            store.touched.extend(came_due)  # they have just passed those
+    if recurrence.backfills is not None and store.level >= feature_levels.YIELDING_BACKFILLS:
+        _pass_backfills(store, job, recurrence.backfills, item.after_ms, came_due=came_due)
     if item.caught_up and store.level >= feature_levels.WAITING_CATCH_UP:
         line_up(store, recurrence, came_due)
     else:
@@ -151,6 +149,18 @@ def _advance(store: Store, item: _Step) -> AdvanceResult:
     if item.ended:
         _end(store, job)
     return _MOVED
+
+
+def _pass_backfills(
+    store: Store, job: Job, backfills: Backfills, passed_ms: int, came_due: list[Execution]
+) -> None:
+    """Put the runs of a step ahead of a backfill, whose last time is then not the latest."""
+    # A waiting worker gets the planned run before the step, which then does not list it as due.
+    has_run = store.execution(job.id, passed_ms) is not None
+    if came_due or (has_run and passed_ms > backfills.latest_ms):
+        backfills.latest_ms = 0
+    if backfills.waiting:
+        store.touched.extend(came_due)
 
 
 def _end(store: Store, job: Job) -> None:

@@ -110,6 +110,14 @@ RULES = (
         ["test_at_once_runs_that_many_beside_the_schedule"],
     ),
     Mutant(
+        "backfilled-time-stays-the-latest",
+        "A later run ends a backfilled time's effect on health, also if it was leased ahead.",
+        "cluster/state/apply/timetables.py::_pass_backfills",
+        "has_run and passed_ms > backfills.latest_ms",
+        "False",
+        ["test_backfilled_day_is_no_longer_the_latest_after_the_next_run"],
+    ),
+    Mutant(
         "old-time-affects-health",
         "Only the backfill of the latest time affects health.",
         "cluster/state/model/backfills.py::affects_health",

@@ -121,6 +121,15 @@ async def test_old_day_does_not_clear_a_failure_and_the_latest_does(timeball_clu
         assert await nightly.health() == "healthy"
 
 
+async def test_backfilled_day_is_no_longer_the_latest_after_the_next_run(timeball_cluster):
+    async with Nightly(timeball_cluster) as nightly:
+        nightly.broken = {11}
+        assert await nightly.backfill(10, 10) == [10]
+        await timeball_cluster.advance(days=1)
+        assert await nightly.backfill(10, 10, again=True) == [10]
+        assert await nightly.health() == "failing"
+
+
 async def test_only_the_latest_day_fails_or_pauses_its_schedule(timeball_cluster):
     async with Nightly(timeball_cluster, pause_on_failure=True) as nightly:
         nightly.broken = {5, 10}
