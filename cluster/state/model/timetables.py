@@ -72,8 +72,11 @@ def own_line_of(run: Execution) -> Backfills | None:
 
 
 def _waits_in_own_line(backfills: Backfills, run: Execution, level: int) -> bool:
-    if run.token and len(backfills.begun) <= backfills.at_once:  # as usual; this saves a sort
+    # Runs that have begun are ahead of the others, so counting them usually saves a sort.
+    if run.token and len(backfills.begun) <= backfills.at_once:
         return False
+    if not run.token and len(backfills.begun) >= backfills.at_once:
+        return True
     last = last_leading(backfills, level)
     return last is not None and is_ahead(last, run, level)
 

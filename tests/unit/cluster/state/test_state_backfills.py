@@ -3,7 +3,7 @@
 import pytest
 
 from support.workflows.durable_driver import DurableDriver, identity
-from timeball.cluster.state.model import backfills
+from timeball.cluster.state.model import backfills, timetables
 from timeball.cluster.state.model.latest_runs import latest_run
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.model.run_facts import time_of
@@ -100,6 +100,15 @@ def test_backfill_without_at_once_joins_one_in_progress_but_not_one_that_has_end
         driver.complete(run)
     later = backfill(driver, job, [4 * HOUR_MS, 5 * HOUR_MS])
     assert [driver.can_claim(run) for run in later] == [True, False]
+
+
+def test_waiting_run_does_not_sort_a_full_line(driver, monkeypatch):
+    first, second, third = backfill(driver, schedule(driver), at_once=2)
+    driver.lease(first)
+    driver.lease(second)
+    with monkeypatch.context() as patch:
+        patch.delattr(timetables, "leading_backfills")
+        assert timetables.waits(third, REPEATS)
 
 
 def test_own_line_is_deadlocked_only_if_all_its_places_wait_for_a_later_run(driver):
