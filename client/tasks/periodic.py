@@ -8,9 +8,8 @@ from typing import Any, NamedTuple
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from timeball.client.definitions.job_names import name_of
 from timeball.client.errors import InvalidRequest, TimeballError
-from timeball.client.messages import MAX_BATCH, DeclaredJob, Recurring, ScheduleDeclaration
+from timeball.client.messages import MAX_BATCH, DeclaredJob, ScheduleDeclaration
 from timeball.client.messages.schedule_list import app_module
 from timeball.client.runtime.lazy_imports import values_in
 from timeball.client.runtime.script_names import importable_name, variables_of
@@ -27,7 +26,7 @@ from timeball.client.tasks.definition import Task
 from timeball.client.tasks.envelope import Envelope
 from timeball.client.tasks.named_limits import with_call_limits
 from timeball.client.tasks.queues import declaring_versions
-from timeball.client.tasks.schedule_lookups import app_queue
+from timeball.client.tasks.schedule_lookups import app_queue, own_job_names
 from timeball.client.tasks.schedules import DeclaredSchedule
 from timeball.client.tasks.time_zones import in_zone_of
 
@@ -126,9 +125,10 @@ class PeriodicTasks:
         # This is a copy that serves another queue. The schedules belong to the original.
         if task.queue != _queue_of(task):
             return
-        if _is_periodic(task):
+        if own_job_names(task):
             module = self._module_name(task.__module__)
-            yield _Entry(task, "", tuple(_own_job(task, module, name) for name in _names(task)))
+            names = (task.name, *task.aliases)
+            yield _Entry(task, "", tuple(_own_job(task, module, name) for name in names))
         for each in task.declared_schedules:
             named = each._replace(module=self._module_name(each.module))
             yield _Entry(task, each.name, (_declared_job(task, named),))
@@ -192,21 +192,12 @@ def declared_names(apps: Iterable[App]) -> set[str]:
 
 
 def _job_names(task: Task[..., Any]) -> Iterator[str]:
-    if _is_periodic(task):
-        yield from (name_of(_queue_of(task), name) for name in _names(task))
+    yield from own_job_names(task)
     yield from (each.name for each in task.declared_schedules)
-
-
-def _names(task: Task[..., Any]) -> tuple[str, ...]:
-    return task.name, *task.aliases
 
 
 def _queue_of(task: Task[..., Any]) -> str:
     return task.declared_options.get("queue", "default")
-
-
-def _is_periodic(task: Task[..., Any]) -> bool:
-    return isinstance(task.declared_options.get("schedule"), Recurring)
 
 
 def _tasks_in(module: str) -> list[Task[..., Any]]:

@@ -4,11 +4,11 @@ from collections.abc import Sequence
 from datetime import UTC, date, datetime
 from typing import Any
 
-from timeball.client.definitions.job_names import name_of
 from timeball.client.durable.errors import JobFailed
 from timeball.client.durable.record.calls import DurableCall, Fields
-from timeball.client.messages import Checkpoint, Recurring, clip, split_result
+from timeball.client.messages import Checkpoint, clip, split_result
 from timeball.client.tasks.definition import Task
+from timeball.client.tasks.schedule_lookups import own_job_names
 from timeball.client.values.hashes import hash_of_job
 
 
@@ -50,7 +50,6 @@ class ScheduleWait(DurableCall):
 
 
 def _job_names(name: str, schedule: object) -> list[str]:
-    """A renamed task keeps the job of its alias, so that is among the names."""
     if isinstance(schedule, str) and schedule:
         return [schedule]
     if not isinstance(schedule, Task):
@@ -58,13 +57,13 @@ def _job_names(name: str, schedule: object) -> list[str]:
             f"wait_for {name!r} with at= needs a scheduled task or the name of a schedule, got "
             f"{clip(repr(schedule), 80)}"
         )
-    if not isinstance(schedule.declared_options.get("schedule"), Recurring):
+    names = own_job_names(schedule)
+    if not names:
         raise TypeError(
             f"wait_for {name!r}: task {schedule.name!r} has no schedule in its decorator; pass the "
             "name of one of its schedules, as `timeball schedule list` shows it, or use `call`"
         )
-    queue = schedule.declared_options.get("queue", "default")
-    return [name_of(queue, each) for each in (schedule.name, *schedule.aliases)]
+    return names
 
 
 def _as_text(name: str, at: date | None) -> str:
