@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.client.messages import Idempotency, NewJob, clip
+from timeball.client.messages.tasks import HEADER_NAME
 
 MAX_HEADERS = 32
 MAX_HEADER_BYTES = 4_096
@@ -34,7 +35,7 @@ DEFAULTS_HEADER = "timeball-defaults"
 """Names those arguments of a keyed call that equal their defaults, with spaces between them."""
 
 _PREFIX = "timeball-"
-_NAME = re.compile(r"[A-Za-z0-9_.:-]{1,64}")
+_NAME = re.compile(HEADER_NAME)
 _CALL_KEYS = frozenset({"task", "headers", "types"})
 
 

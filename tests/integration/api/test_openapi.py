@@ -91,6 +91,8 @@ BETWEEN_FIELDS = ("give either `version` or `execution_id`", "must be a version 
 BETWEEN_FIELDS += ("allowed only with `job`", "needs `queues`: a key for all queues")
 BETWEEN_FIELDS += ("the action `retry_parked` needs it", "only `go_on` and `retry_parked` accept")
 BETWEEN_FIELDS += ("this name is put twice", "expected at most 1000000 for a queue")
+NO_TIMESTAMP = "expected an ISO 8601 timestamp"
+"""In any field. The format `date-time` would forbid forms of ISO 8601 that nodes accept."""
 BESIDE_STEPS = "has no effect on a job with `steps`: set it on the steps"
 
 DOCUMENT = build()
@@ -514,7 +516,7 @@ def check_problem(response: schemathesis.Response, *, positive: bool) -> None:
                 continue
             if error.detail.endswith("is declared twice") or error.detail == NO_EXPIRY:
                 continue
-            if error.detail.startswith(BETWEEN_FIELDS):
+            if error.detail.startswith((*BETWEEN_FIELDS, NO_TIMESTAMP)):
                 continue
             exchange = (problem, response.request.headers, response.request.body)
             assert re.search(rf"(^|\.)({'|'.join(OWN_RULES)})\b", error.field), (
