@@ -8,7 +8,7 @@ from itertools import takewhile
 
 from timeball.cluster.dispatch.recurring.catchup import PAUSED
 from timeball.cluster.schedule.rules import times_after
-from timeball.cluster.schedule.timetable import last_times
+from timeball.cluster.schedule.timetable import has_time, last_times
 from timeball.cluster.state.apply.timetables import REQUESTED
 from timeball.cluster.state.model.latest_runs import history_entry, latest_run
 from timeball.cluster.state.model.records import ExecutionState, Job, Recurrence, Runs
@@ -62,9 +62,9 @@ def is_undone(job: Job, time_ms: int, now_ms: int) -> bool | None:
     recurrence = job.recurrence
     assert recurrence is not None
     assert isinstance(job.executions, Runs)
-    latest = latest_run(job, time_ms)
+    latest = latest_run(job, time_ms, has_time)
     if latest is None:
-        outcome = history_entry(recurrence, time_ms)
+        outcome = history_entry(recurrence, time_ms, has_time)
     elif latest.state is not ExecutionState.SKIPPED:
         return latest.state is not ExecutionState.SUCCEEDED
     else:

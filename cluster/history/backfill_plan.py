@@ -12,8 +12,14 @@ from typing import Final, NamedTuple
 from timeball.client.errors import Conflict, InvalidRequest
 from timeball.cluster.history.letter_records import read_archived
 from timeball.cluster.history.past_runs import past_runs
-from timeball.cluster.schedule.days import day_bounds
-from timeball.cluster.schedule.timetable import first_after, last_times, walk, walk_far
+from timeball.cluster.schedule.timetable import (
+    day_bounds,
+    first_after,
+    has_time,
+    last_times,
+    walk,
+    walk_far,
+)
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.model.latest_runs import LatestRun, latest_run
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Recurrence
@@ -142,7 +148,7 @@ def _in_memory(call: ScopedCall, job: Job, times: list[int]) -> dict[int, Execut
 
 def _latest(job: Job, time_ms: int, own: Execution | None) -> LatestRun | None:
     """Return a time's latest run. One that was skipped before it began does not count."""
-    latest = latest_run(job, time_ms)
+    latest = latest_run(job, time_ms, has_time)
     if own is None or time_of(own) != time_ms:
         return latest
     if latest is None or latest == (time_ms, own.state):
@@ -176,7 +182,7 @@ def _successes_before(recurrence: Recurrence, times: list[int]) -> list[int]:
     found: list[int] = []
     for entry in recurrence.history:
         within = times[bisect_right(times, entry.first_ms) : bisect_right(times, entry.last_ms)]
-        timetable = planner_of(recurrence, entry)
+        timetable = planner_of(recurrence, entry.first_ms)
         if within and entry.reason == "succeeded" and timetable is not None:
             found += last_times(timetable, entry.first_ms, within[0] - 1, 1)
             found += walk(timetable, within[0] - 1, within[-1] - 1, MAX_BACKFILL)

@@ -15,6 +15,7 @@ shows fewer fires, and a backfill reports how far it can reach.
 
 import heapq
 from collections.abc import Iterator, Sequence
+from datetime import date
 from itertools import groupby, islice
 from typing import Final, NamedTuple
 
@@ -25,6 +26,7 @@ from timeball.cluster.schedule.cron.expression import HORIZON_YEARS
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.exclusions import Coverage, coverage_at
 from timeball.cluster.schedule.rules import LAST_INSTANT_MS
+from timeball.cluster.schedule.zones import zone
 from timeball.cluster.state.schema.definitions import At, Cron, Dates, Every, Timetable, Window
 
 MAX_WALK_COST: Final = 2_000
@@ -121,6 +123,11 @@ def walk(timetable: Timetable, after_ms: int, to_ms: int, limit: int) -> list[in
     return walk_far(timetable, after_ms, to_ms, limit).times
 
 
+def has_time(timetable: Timetable, time_ms: int) -> bool:
+    """Return whether a time is a nominal time. Raises as `first_after` does."""
+    return not timetable.after_end and bool(walk(timetable, time_ms - 1, time_ms, 1))
+
+
 def walk_far(timetable: Timetable, after_ms: int, to_ms: int, limit: int) -> Walk:
     """The first `limit` nominal times in `after_ms` < t <= `to_ms`, and how far they reach.
 
@@ -169,6 +176,12 @@ def count_between(timetable: Timetable, after_ms: int, to_ms: int) -> int:
     assert is_simple(timetable), "only a simple timetable can be counted directly"
     after_ms, to_ms = bounds(timetable, after_ms, to_ms)
     return rules.count_between(timetable.rules[0], after_ms, to_ms)
+
+
+def day_bounds(timetable: Timetable, day: date) -> tuple[int, int]:
+    """Return a day's first and last millisecond in a timetable's zone. Raises `TimetableError`."""
+    first_s, last_s = zone(timetable.time_zone or "UTC").day_bounds(day)
+    return first_s * 1_000, last_s * 1_000 + 999
 
 
 def union_times(named: Sequence[Every | Cron | At], after_ms: int) -> Iterator[int]:

@@ -17,12 +17,12 @@ from timeball.cluster.api.views.timetable_history import (
 )
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.explain import explain_fires
-from timeball.cluster.schedule.timetable import walk
+from timeball.cluster.schedule.timetable import has_time, walk
+from timeball.cluster.state.model.latest_runs import history_entry
 from timeball.cluster.state.model.records import Execution, Job, Origin, OutcomeKind
 from timeball.cluster.state.model.run_facts import origin_of
 from timeball.cluster.state.model.schedule_history import known_since
 from timeball.cluster.state.schema.definitions import FormerTimetable, Timetable
-from timeball.cluster.state.schema.operations import OccurrenceOutcome
 from timeball.cluster.wire.timestamps import render_timestamp
 
 SPAN_MS = 60_000
@@ -66,7 +66,8 @@ class _Past:
         for entry in recurrence.history:
             times.update((entry.first_ms, entry.last_ms))
         for timetable in (recurrence.timetable, *(one.timetable for one in recurrence.former)):
-            times.update(_first_time(timetable, from_ms, end_ms - 1))
+            if not timetable.after_end:
+                times.update(walk(timetable, from_ms - 1, end_ms - 1, 1))
         for at_ms in sorted(one for one in times if from_ms <= one < end_ms):
             if (found := self._explain_own_time(at_ms)) is not None:
                 return found
@@ -79,8 +80,9 @@ class _Past:
             outcome = run_view(self._caller, self._job, at_ms, run, now_ms=self._now_ms)
             return messages.TimeExplained("outcome", "", nominal_at, outcome)
         timetable = self._timetable_at(at_ms)
-        is_named = timetable is not None and self._names(timetable, at_ms)
-        entry = self._entry_with(at_ms)
+        existed = at_ms >= self._job.created_ms
+        is_named = existed and timetable is not None and has_time(timetable, at_ms)
+        entry = history_entry(self._recurrence, at_ms, has_time)
         # After an edit, the planner also accounts for earlier times of the new timetable, if it was
         # behind. Unless one has run, it is not a time that the schedule had.
         is_added = timetable is not None and not is_named and self._overtaken(at_ms) is not None
@@ -95,25 +97,10 @@ class _Past:
         later = (one.timetable for one in self._recurrence.former if at_ms <= one.edited_ms)
         return next(later, self._recurrence.timetable)
 
-    def _names(self, timetable: Timetable, at_ms: int) -> bool:
-        return at_ms >= self._job.created_ms and bool(_first_time(timetable, at_ms, at_ms))
-
     def _overtaken(self, at_ms: int) -> FormerTimetable | None:
         """Return the timetable of a time, if an edit has replaced it before it got there."""
         former = self._recurrence.former
         return next((one for one in former if one.planned_ms < at_ms <= one.edited_ms), None)
-
-    def _entry_with(self, at_ms: int) -> OccurrenceOutcome | None:
-        """Return the latest entry that certainly has a time. A replayed run has several."""
-        recurrence = self._recurrence
-        planners = (one.timetable for one in recurrence.former if at_ms <= one.planned_ms)
-        planner = next(planners, recurrence.timetable)
-        was_planned = at_ms > self._known_ms and self._names(planner, at_ms)
-        for entry in reversed(recurrence.history):
-            is_within = entry.first_ms < at_ms < entry.last_ms
-            if at_ms in (entry.first_ms, entry.last_ms) or (is_within and was_planned):
-                return entry
-        return None
 
     def _why_no_record(self, at_ms: int) -> tuple[messages.TimeCause, str]:
         """Explain a time that the schedule had, and that has no execution and no entry."""
@@ -163,7 +150,3 @@ class _Past:
             notes = f" ({'; '.join(following.why)})" if following.why else ""
             detail += f" By that rule, its next time was {following.local}{notes}."
         return messages.TimeExplained("unscheduled", detail)
-
-
-def _first_time(timetable: Timetable, from_ms: int, to_ms: int) -> list[int]:
-    return [] if timetable.after_end else walk(timetable, from_ms - 1, to_ms, 1)

@@ -19,7 +19,7 @@ from timeball.cluster.api.views.schedules import begins_with_planned, times_to_s
 from timeball.cluster.schedule.coming_runs import later_runs
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.explain import Fire, explain_fires, explain_from
-from timeball.cluster.schedule.timetable import count_between, is_simple, last_times, walk
+from timeball.cluster.schedule.timetable import count_between, has_time, is_simple, last_times, walk
 from timeball.cluster.state.model.attempts import UNCOUNTED
 from timeball.cluster.state.model.latest_runs import LatestRun, latest_run
 from timeball.cluster.state.model.records import (
@@ -139,12 +139,12 @@ def _without(recurrence: Recurrence, times: list[int]) -> list[OccurrenceOutcome
     for entry in recurrence.history:
         within = times[bisect_left(times, entry.first_ms) : bisect_right(times, entry.last_ms)]
         # Without the timetable of then, the times within an entry are not known.
-        timetable = planner_of(recurrence, entry)
+        timetable = planner_of(recurrence, entry.first_ms)
         if timetable is None:
             history += [] if within and entry.count == 1 else [entry]
             continue
         ends = (entry.first_ms, entry.last_ms)  # after an edit in a pause, it may not name these
-        cuts = [x for x in within if x in ends or walk(timetable, x - 1, x, 1)]
+        cuts = [x for x in within if x in ends or has_time(timetable, x)]
         if not cuts:
             history.append(entry)
             continue

@@ -13,7 +13,7 @@ from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.state.schema.durable import CHILD_CANCELLED, CHILD_DEAD, NO_RUN, Ending
 
 _ENDED: Final = Ending(error=AttemptError(NO_RUN, "the schedule has ended without that run"))
-_REMEMBERED: Final = {
+REMEMBERED: Final = {
     ExecutionState.SUCCEEDED: Ending(),
     ExecutionState.DEAD: Ending(error=AttemptError(CHILD_DEAD, "the run died")),
     ExecutionState.CANCELLED: Ending(error=AttemptError(CHILD_CANCELLED, "the run was cancelled")),
@@ -34,4 +34,4 @@ def outcome_of_time(job: Job | None, time_ms: int) -> Execution | Ending | None:
         return _ENDED if job.recurrence.ended else None
     if latest.state not in TERMINAL:
         return None
-    return job.executions.get(latest.nominal_ms) or _REMEMBERED[latest.state]
+    return job.executions.get(latest.nominal_ms) or REMEMBERED[latest.state]

@@ -1,5 +1,6 @@
-"""Finds the latest run of one of a schedule's times, from the state alone."""
+"""Finds the latest run of one of a schedule's times."""
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 from timeball.cluster.state.model.records import (
@@ -12,7 +13,10 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.model.run_facts import time_of
 from timeball.cluster.state.model.schedule_history import planner_of
+from timeball.cluster.state.schema.definitions import Timetable
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
+
+type HasTime = Callable[[Timetable, int], bool]
 
 
 class LatestRun(NamedTuple):
@@ -22,10 +26,12 @@ class LatestRun(NamedTuple):
     state: ExecutionState
 
 
-def latest_run(job: Job, time_ms: int) -> LatestRun | None:
+def latest_run(job: Job, time_ms: int, has_time: HasTime | None = None) -> LatestRun | None:
     """Return the unfinished run of a time, or else the one that ended last; None if none is known.
 
-    The time must be one that the job's present timetable has, or that it has had a run for.
+    The history keeps only the ends of a range of times, and `has_time` finds those in between.
+    The state machine evaluates no timetable, so it passes none. The time must then be one of the
+    present timetable, and a range from before an edit of the times is not searched.
     """
     recurrence = job.recurrence
     assert recurrence is not None
@@ -39,7 +45,7 @@ def latest_run(job: Job, time_ms: int) -> LatestRun | None:
     run = job.executions.get(time_ms)
     if run is not None and time_of(run) == time_ms:
         return LatestRun(time_ms, run.state)
-    entry = history_entry(recurrence, time_ms)
+    entry = history_entry(recurrence, time_ms, has_time)
     if entry is not None and entry.kind == OutcomeKind.FIRED:
         return LatestRun(time_ms, ExecutionState[entry.reason.upper()])
     return None
@@ -54,18 +60,23 @@ def active_run(recurrence: Recurrence, time_ms: int) -> Execution | None:
     return run if run is not None and time_of(run) == time_ms else None
 
 
-def history_entry(recurrence: Recurrence, time_ms: int) -> OccurrenceOutcome | None:
-    """Return the latest entry that certainly has a time of the present timetable."""
-    for entry in reversed(recurrence.history):  # a replayed run has several
-        if _has_time(recurrence, entry, time_ms):
+def history_entry(
+    recurrence: Recurrence, time_ms: int, has_time: HasTime | None
+) -> OccurrenceOutcome | None:
+    """Return the latest entry that certainly has a time. A replayed run has several."""
+    for entry in reversed(recurrence.history):
+        if time_ms in (entry.first_ms, entry.last_ms):
+            return entry
+        if entry.first_ms < time_ms < entry.last_ms and _was_planned(recurrence, time_ms, has_time):
             return entry
     return None
 
 
-def _has_time(recurrence: Recurrence, entry: OccurrenceOutcome, time_ms: int) -> bool:
-    if not entry.first_ms < time_ms < entry.last_ms:
-        return time_ms in (entry.first_ms, entry.last_ms)
-    # The state evaluates no timetable, so it trusts only an entry with the same times.
-    then = planner_of(recurrence, entry)
+def _was_planned(recurrence: Recurrence, time_ms: int, has_time: HasTime | None) -> bool:
+    then = planner_of(recurrence, time_ms)
+    if then is None:
+        return False
+    if has_time is not None:
+        return has_time(then, time_ms)
     now = recurrence.timetable
-    return then is not None and (then.rules, then.exclusions) == (now.rules, now.exclusions)
+    return (then.rules, then.exclusions) == (now.rules, now.exclusions)

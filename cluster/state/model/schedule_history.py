@@ -27,12 +27,12 @@ def known_since(job: Job, now_ms: int) -> int:
     return 1 if job.version == 1 and not recurrence.history else now_ms
 
 
-def planner_of(recurrence: Recurrence, entry: OccurrenceOutcome) -> Timetable | None:
-    """Return the timetable for whose times an entry stands; None if that is not known."""
-    if not 0 < recurrence.known_ms < entry.first_ms:
+def planner_of(recurrence: Recurrence, time_ms: int) -> Timetable | None:
+    """Return the timetable whose times the history has around a time; None if that is not known."""
+    if not 0 < recurrence.known_ms < time_ms:
         return None
     for former in recurrence.former:
-        if entry.last_ms <= former.planned_ms:
+        if time_ms <= former.planned_ms:
             return former.timetable
     return recurrence.timetable
 

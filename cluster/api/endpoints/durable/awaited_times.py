@@ -11,13 +11,12 @@ from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.history.lookups import find_execution
-from timeball.cluster.schedule.days import last_time_of_day
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.explain import local_time
-from timeball.cluster.schedule.timetable import walk
+from timeball.cluster.schedule.timetable import day_bounds, has_time, last_times
 from timeball.cluster.schedule.zones import zone
 from timeball.cluster.state.apply.durable import endings
-from timeball.cluster.state.model.awaited_times import outcome_of_time
+from timeball.cluster.state.model.awaited_times import REMEMBERED, outcome_of_time
 from timeball.cluster.state.model.latest_runs import latest_run
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.run_facts import time_of
@@ -94,30 +93,30 @@ async def _find_run(call: ApiCall, job: Job, at: date | int, given: str) -> Foun
 
 
 def _time_in(timetable: Timetable, at: date | int) -> int | None:
+    if isinstance(at, int):
+        return at if has_time(timetable, at) else None
     if timetable.after_end:  # its times follow from its runs
         return None
-    if isinstance(at, date):
-        return last_time_of_day(timetable, at)
-    return next(iter(walk(timetable, at - 1, at, 1)), None)
+    first_ms, last_ms = day_bounds(timetable, at)
+    return max(last_times(timetable, first_ms - 1, last_ms, 1), default=None)
 
 
 async def _known_run(call: ApiCall, job: Job, time_ms: int) -> FoundTime | None:
     """Return None if a time has no run, or a skipped one."""
-    latest = latest_run(job, time_ms)
+    latest = latest_run(job, time_ms, has_time)
     if latest is not None and latest.state is ExecutionState.SKIPPED:
         return None
     nominal_ms = time_ms if latest is None else latest.nominal_ms
     if latest is not None and call.services.state.execution(job.id, nominal_ms) is not None:
         return _found(job, time_ms, nominal_ms, None)
     # The state machine cannot read the archive, so the write carries the outcome.
-    remembered = outcome_of_time(job, time_ms)
     run = None
     if time_ms <= call.services.now_ms():
         run = await find_execution(call, job.id, nominal_ms)
     if run is not None and _has_decided(run, time_ms):
         return _found(job, time_ms, nominal_ms, endings.ending_of(run, "job"))
-    if latest is not None and isinstance(remembered, Ending):
-        return _found(job, time_ms, nominal_ms, remembered)
+    if latest is not None and latest.state in REMEMBERED:
+        return _found(job, time_ms, nominal_ms, REMEMBERED[latest.state])
     return None
 
 

@@ -9,6 +9,7 @@ from support.archive.durable_runs import Run
 from support.raft_harness import virtual
 from support.sim.checks.sizes import check_sizes
 from timeball.client import Every, Retry
+from timeball.cluster.health.done_by import is_undone
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.feature_levels import AWAITED_TIMES
 
@@ -66,6 +67,24 @@ async def test_a_run_that_has_left_memory_is_found(history_nodes, has_archive):
     assert (done.status, done.value) == ("done", "result" if has_archive else None)
     failed = (await run.write("b", "call", awaited_schedule="rates", at=times[1])).checkpoint
     assert (failed.error.state, failed.child_id) == ("cancelled", cancelled.id)
+
+
+@virtual
+async def test_a_success_within_the_history_counts_after_an_edit_of_the_times(history_nodes):
+    nodes = history_nodes(archive="enabled = false")
+    client, times = await with_schedule(nodes)
+    for _ in range(3):
+        await (await Run.claim(client, "rates")).complete()
+    await nodes.run(10, queue="filler")
+    await client.put_job("rates", queue="rates", schedule=Every(interval_ms=7 * EVERY_MS + 1))
+    run = await Run.start(client)
+    written = await run.write("rates", "call", awaited_schedule="rates", at=times[1])
+    assert written.checkpoint.status == "done"
+
+    # A rule with `by` judges such a time too.
+    state = (await nodes.serving()).group.state
+    time_ms = round(datetime.fromisoformat(times[1]).timestamp() * 1_000)
+    assert is_undone(state.named("rates"), time_ms, state.log_time_ms) is False
 
 
 @virtual
