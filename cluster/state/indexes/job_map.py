@@ -92,7 +92,8 @@ class JobMap:
         return self._count
 
     def get(self, job_id: int) -> Job | None:
-        job = self.get_object(job_id)
+        is_cached = job_id >> _ENTRY_BITS == self._entry  # this saves most lookups a call
+        job = self._cached_row.get(job_id) if is_cached else self.get_object(job_id)
         if job is None and self.find_packed is not None:
             return self.find_packed(job_id)
         return job
