@@ -2,7 +2,7 @@
 
 # Compiled with mypyc.
 
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import Final
 
 from timeball.wheel.due_order import DueEntry, DueOrder
@@ -26,6 +26,8 @@ NO_TURN: Final[TurnPosition] = (0, 0, 0)
 """No position: the number of a real one is at least 1."""
 
 _MAX_READERS: Final = 8
+_MAX_MOVED: Final = 16
+"""Of one task, in one call of `pass_backlogs`. A whole backlog would stall the leader."""
 
 
 class TurnClock:
@@ -65,13 +67,15 @@ class _Needs:
 class _NeedsShelf(Shelf):
     """Those of one level."""
 
-    __slots__ = ("level", "needs", "rotation")
+    __slots__ = ("level", "needs", "passers", "rotation")
 
     def __init__(self, needs: _Needs, level: int, rotation: Rotation) -> None:
         super().__init__()
         self.needs: Final = needs
         self.level: Final = level
         self.rotation: Final = rotation
+        self.passers: Final[list[Hashable]] = []
+        """The items that have passed this shelf's backlog. Some may have been taken since."""
 
 
 class _Reader:
@@ -194,6 +198,41 @@ class FairQueue[T: Hashable]:
         self._entries[item] = entry
         shelf.needs.by_due.add(entry)
         shelf.rotation.add(partition, entry)
+
+    def pass_backlogs(
+        self,
+        item: T,
+        backlogs: list[tuple[SortedTags, str]],
+        key: str,
+        priority: int,
+        place: tuple[int, int],
+        may_move: Callable[[T], bool],
+    ) -> None:
+        """Prepare to push an item at the (due time, sequence) of some backlogs of its key.
+
+        The first items of the key's other tasks move to that place too, or they would wait for as
+        long as anything passes. A backlog stays behind while an item that has passed it waits.
+        """
+        level = 2 * priority + 1 if key else 2 * priority
+        moved: list[tuple[DueEntry, T, tuple[SortedTags, str]]] = []
+        for needs, _count in self.by_needs():
+            shelf = self._needs[needs[0]][needs[1]].shelves.get(level)
+            partition = None if shelf is None else shelf.holders.get(key)
+            if shelf is None or not isinstance(partition, KeyPartition):
+                continue
+            while shelf.passers and shelf.passers[0] not in self._entries:
+                del shelf.passers[0]
+            if needs in backlogs:
+                shelf.passers.append(item)
+            if shelf.passers:
+                continue
+            for _ in range(min(partition.items.size, _MAX_MOVED)):
+                first = partition.first()
+                if (first.due_ms, first.sequence) <= place or not may_move(first.value):
+                    break
+                moved.append((first, self._remove(first), needs))
+        for _entry, other, needs in sorted(moved):
+            self.push(other, needs, key, not key, priority, place[0], place[1], self._clock.end())
 
     def discard(self, item: T) -> bool:
         """Remove `item`, for example on cancellation. Return False if it is not queued."""

@@ -8,7 +8,8 @@ says under what it is filed. `FairQueue` has the order: by priority, then the ke
 - Its *needs* are the tags and the task that a claim must offer. Filing by them lets a claim find
   its work without passing over the work of other workers.
 - Its *place* among those of its key is its due time. Work that helps to finish a started run takes
-  the place of the first job of that run's task, if that was waiting when the run began.
+  the place of the first job of that run's task, if that was waiting when the run began. The jobs of
+  other tasks move there with it.
 
 Two kinds of due executions wait elsewhere. Those with named limits or a batch, or whose concurrency
 key is taken, wait in *lanes*: one for each set of keys and needs. Only a lane's *head* is here, so
@@ -197,16 +198,10 @@ class ReadyWork:
         may_have_checkpoints = execution.table is not None
         # The head of a lane has a `turn`. It keeps its order, as does a concurrency key.
         if may_have_checkpoints and ready and turn == NO_TURN and not job.options.concurrency_key:
-            for run, began_ms in runs_helped_by(self._state, execution):
-                first_ms = self._backlog_since(run, name, key, priority)
-                # Without this condition, long runs would keep later jobs from starting.
-                if first_ms is not None and first_ms <= began_ms:
-                    # Older runs go first. An earlier time would raise the queue's age, and alert.
-                    place_ms = max(first_ms, run.nominal_ms)
-                    if (place_ms, run.sequence) < (due_ms, sequence):
-                        due_ms = place_ms
-                        sequence = run.sequence
-                        turn = self.clock.end()  # its key gets no earlier turn
+            place = self._pass_backlogs(execution, key, priority, (due_ms, sequence))
+            if place != (due_ms, sequence):
+                due_ms, sequence = place
+                turn = self.clock.end()  # its key gets no earlier turn
         ready.push(
             execution,
             needs=needs,
@@ -233,13 +228,29 @@ class ReadyWork:
                 turn=turn,
             )
 
-    def _backlog_since(self, run: Execution, queue: str, key: str, priority: int) -> int | None:
-        """Return the earliest due time of the jobs of a run's task with this key and priority."""
-        if run.job.queue != queue:
-            return None
-        # A job that has not begun is pinned to no version.
-        needs = self.unpinned_needs(queue, needs_of(run, ""), run.job.options.app)
-        return self._queues[queue].oldest_due_in(needs, key, not key, priority)
+    def _pass_backlogs(
+        self, execution: Execution, key: str, priority: int, own: tuple[int, int]
+    ) -> tuple[int, int]:
+        """Return an execution's place, which is before its `own` if it helps a started run."""
+        queue = execution.job.queue
+        ready = self._queues[queue]
+        place = own
+        backlogs: list[Needs] = []
+        for run, began_ms in runs_helped_by(self._state, execution):
+            if run.job.queue != queue:
+                continue
+            # A job that has not begun is pinned to no version.
+            needs = self.unpinned_needs(queue, needs_of(run, ""), run.job.options.app)
+            first_ms = ready.oldest_due_in(needs, key, not key, priority)
+            # Without this condition, long runs would keep later jobs from starting.
+            if first_ms is not None and first_ms <= began_ms:
+                backlogs.append(needs)
+                # Older runs go first. An earlier time would raise the queue's age, and alert.
+                ahead = (max(first_ms, run.nominal_ms), run.sequence)
+                place = min(place, ahead)
+        if place != own:
+            ready.pass_backlogs(execution, backlogs, key, priority, place, _has_no_concurrency_key)
+        return place
 
     def discard(self, execution: Execution) -> bool:
         """Remove an execution. Return False if it was not ready."""
@@ -390,3 +401,7 @@ class ReadyWork:
         if ready:
             for execution in executions:
                 ready.discard(execution)
+
+
+def _has_no_concurrency_key(execution: Execution) -> bool:
+    return not execution.job.options.concurrency_key

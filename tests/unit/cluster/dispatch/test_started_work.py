@@ -161,3 +161,82 @@ async def test_a_full_queue_names_what_bounds_the_runs_in_progress(timeball_clus
         async with Worker(client, tasks=documents.tasks[:1], concurrency=1):
             await cluster.advance(seconds=100)
     assert (documents.most, len(documents.ended)) == (5, 30)
+
+
+@pytest.mark.parametrize("tenant", [None, "acme"])
+async def test_runs_that_poll_let_the_job_start_that_they_wait_for(timeball_cluster, tenant):
+    cluster, app, published, ended = timeball_cluster, App("shop"), [], []
+
+    @app.task
+    async def check() -> bool:
+        await asyncio.sleep(5)
+        return bool(published)
+
+    @app.task
+    async def watch() -> None:
+        turn = 0
+        while not await current_execution().call(f"check {turn}", check.step()):
+            turn += 1
+        ended.append(turn)
+
+    @app.task
+    async def publish() -> None:
+        published.append(cluster.now)
+
+    for _ in range(24):
+        await watch.with_options(tenant=tenant).aenqueue()
+    async with Worker(cluster.client(), tasks=[check, watch, publish], concurrency=SLOTS):
+        await cluster.advance(seconds=1)
+        await publish.with_options(tenant=tenant).aenqueue()
+        await cluster.advance(seconds=60)
+    assert len(ended) == 24
+
+
+async def test_later_jobs_of_other_tasks_do_not_wait_for_the_backlog(timeball_cluster):
+    cluster, documents, sent = timeball_cluster, Documents(), []
+
+    @documents.app.task
+    async def mail(number: int) -> None:
+        sent.append(number)
+
+    await documents.enqueue(range(60))
+    await mail.aenqueue_many([mail.prepare(number) for number in range(50)])
+    await documents.tasks[0].aenqueue(100)  # the children's task
+    await documents.run(cluster, mail, seconds=8)
+    assert sent == list(range(50))
+    assert 100 in documents.pages
+    assert documents.most <= 4 * SLOTS
+
+
+async def test_two_backlogs_each_have_few_runs_in_progress(timeball_cluster):
+    cluster, documents, active, most = timeball_cluster, Documents(), set(), 0
+
+    @documents.app.task
+    async def letter(number: int) -> None:
+        nonlocal most
+        active.add(number)
+        most = max(most, len(active))
+        for name in "abc":
+            await current_execution().call(name, documents.tasks[0].step(number))
+        active.remove(number)
+
+    for number in range(60):
+        await documents.enqueue([number])
+        await letter.aenqueue(number)
+    await documents.run(cluster, letter, seconds=20)
+    assert 0 < most <= 8 * SLOTS
+    assert documents.most <= 8 * SLOTS
+
+
+async def test_a_job_passes_no_backlog_that_has_its_concurrency_key(timeball_cluster):
+    cluster, documents, begun_before = timeball_cluster, Documents(), []
+
+    @documents.app.task
+    async def mail() -> None:
+        begun_before.extend(documents.begun)
+
+    await documents.enqueue(range(20), tenant="acme")
+    await documents.enqueue([20], tenant="acme", concurrency_key="last", hold_key=True)
+    await mail.with_options(tenant="acme", concurrency_key="last").aenqueue()
+    await documents.run(cluster, mail, seconds=30)
+    assert 20 in begun_before
