@@ -13,7 +13,7 @@ from timeball.cluster.state.schema.definitions import Options
 
 LONG = 10_000
 FIXED_LENGTH = ("debounce.digest", "on_end.retry.backoff")
-ADDED_AFTER_PARSING = ("workflow.", "put.")
+ADDED_AFTER_PARSING = ("workflow.", "put.", "scheduled.")
 NOT_OF_A_REACTION = {
     "tenant",
     "derived",
