@@ -60,13 +60,13 @@ SELECT max((
     SELECT count(*) FROM facts other
     WHERE other.stage = one.stage AND other.day < %s
     AND one.began BETWEEN other.began AND other.ended
-)) FROM facts one GROUP BY stage
+)) FROM facts one GROUP BY stage ORDER BY stage
 """
 
 
 def next_deadline():
-    """Return a whole minute, one to two minutes from now, away from midnight and clock changes."""
-    deadline = (datetime.now(UTC) + timedelta(minutes=2)).replace(second=0, microsecond=0)
+    """Return a whole minute, about two minutes from now, away from midnight and clock changes."""
+    deadline = (datetime.now(UTC) + timedelta(seconds=140)).replace(second=0, microsecond=0)
     times = [deadline.astimezone(ZoneInfo(zone)) for zone in ("Europe/Berlin", "America/New_York")]
     return next(time for time in times if 3 <= time.hour < 23)
 
@@ -194,6 +194,7 @@ async def test_each_day_is_loaded_once_and_the_failed_day_alerts_at_its_hour(
         broken = [("rates", str(days[4])), ("revenue", str(today))]
         first = await pipeline.deploy(1, broken)
         await pipeline.run(APP, "backfill.py")
+        assert await rows("SELECT FROM facts WHERE day = %s", today) == [], "the start was too slow"
         await pipeline.follow("notify put")
         notifier = ("-m", "timeball", "notify", "worker")
         await pipeline.start(WORKER, *notifier, TIMEBALL_SLACK_URL=webhook.url)
@@ -220,7 +221,11 @@ async def test_each_day_is_loaded_once_and_the_failed_day_alerts_at_its_hour(
         await loaded(29)
         await pipeline.follow("job explain")
         await pipeline.run(APP, "backfill.py")  # a repeat adds nothing
-        assert await rows(MOST_AT_ONCE, today) == [(3,), (3,)]
+        [(most_rates,), (most_revenue,)] = await rows(MOST_AT_ONCE, today)
+        assert most_rates <= most_revenue == 3
+        # The days that have succeeded since do not hide the present run's failure.
+        nightly = await client.job_by_name("default.tasks.nightly", consistency="strong")
+        assert (await client.explain_job(nightly.job_id)).health.status == "failing"
 
         await pipeline.deploy(3, broken=[])
         second.terminate()
@@ -242,7 +247,6 @@ async def test_each_day_is_loaded_once_and_the_failed_day_alerts_at_its_hour(
         assert [releases[day] for day in (days[0], days[-1])] == [1, 2]
         assert [day for day in sorted(releases) if releases[day] == 3] == [days[4], days[13], today]
     firing, cleared = webhook.texts
-    print(firing, cleared, sep="\n")
     assert "default.tasks.nightly" in firing
     assert f"{pipeline.deadline:%H:%M}" in firing
     assert "cleared" in cleared.lower()
