@@ -34,7 +34,7 @@ PROPAGATORS: list[Callable[[dict[str, str]], None]] = []
 """Each writes the current trace into a job's headers. The tracing integrations add theirs."""
 
 
-class OutgoingJob:
+class OutgoingJob[T: HookedTask = HookedTask]:
     """A job, step or follow-up that is about to be sent, as a `before_enqueue` hook sees it.
 
     Attributes:
@@ -45,7 +45,7 @@ class OutgoingJob:
 
     def __init__(
         self,
-        task: HookedTask,
+        task: T,
         options: NewJob,
         headers: dict[str, str],
         arguments: Mapping[str, Any] | None,

@@ -1,6 +1,6 @@
 """`AppBase`: what an `App` holds, for its tasks, whose modules it imports."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from timeball.client.definitions.named_limits import Limit
@@ -8,10 +8,11 @@ from timeball.client.handlers.run_hooks import HookMethods
 from timeball.client.messages import DeclaredQueue
 from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
 from timeball.client.outbox.outbox import Outbox
+from timeball.client.tasks.running import Running
 
 
 class AppBase(HookMethods):
-    """The attributes of an `App`, which documents and sets them."""
+    """The type of `Task.app`: the attributes of an `App`, which documents and sets them."""
 
     name: str
     version: str | None
@@ -22,6 +23,9 @@ class AppBase(HookMethods):
     outboxes: tuple[Outbox, ...]
     middleware: tuple[HandlerMiddleware, ...]
     create_middleware: tuple[CreateMiddleware, ...]
+    run: Callable[..., None]
+    running: Callable[..., Running]
+    stop: Callable[[], None]
     _defaults: Mapping[str, Any]
     _queues: dict[str, tuple[DeclaredQueue, object]]
     _limits: dict[str, tuple[Limit, object]]

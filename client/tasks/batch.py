@@ -286,7 +286,9 @@ class _JobHooks:
         self._hooks = task._hooks
         self._pid = os.getpid()
         self._caller = None if blocking else AsyncCaller()
-        self.runs = {job: TaskRun(task, job) for job in jobs} if self._hooks.of_run else {}
+        self.runs: dict[ExecutionContext, TaskRun] = (
+            {job: TaskRun(task, job) for job in jobs} if self._hooks.of_run else {}
+        )
 
     async def before(self, job: ExecutionContext) -> None:
         # If a hook raises, this stays set. The task's `retry_on` applies to hooks only if it is

@@ -194,7 +194,7 @@ class FailureNotifier:
         if not due:
             return None
         context.worker_access = self._access  # if the handler has not started
-        run = TaskRun(task, context)
+        run: TaskRun = TaskRun(task, context)
         run.error = original_error(error)
         return partial(_call_hooks, hooks, due, run, in_worker_loop)
 
