@@ -229,7 +229,7 @@ def _refusal_of_growth(
         options,
         change.timetable or job.timetable,
     )
-    if job.executions in store.packed.looked_up:
+    if job.id in store.packed.looked_up:
         before = job.priority, job.retry, job.timeout_ms, job.tenant, job.options
         settings = definition.priority, definition.retry, definition.timeout_ms
         if (*settings, _tenant(job, change), options) != before:

@@ -12,6 +12,7 @@ decides only what may be packed, and whether there is room to unpack. These inva
 
 A job is *out* from its unpacking for delivery until it ends. The jobs that a line has out may take
 as much as their queue has left. So a task that always fails stops near half of the free room.
+That limit applies only to a line that would not fit as objects.
 """
 
 # Compiled with mypyc.
@@ -34,6 +35,8 @@ LINE_BYTES: Final = 64 * 1024
 """A line, and the room for those jobs."""
 _MIN_FREED_BYTES: Final = 512
 """Packing any job frees more than this."""
+_MIN_MOVED: Final = LINE_BYTES // _MIN_FREED_BYTES
+"""An entry that looks up this many jobs may begin lines for those that it moves."""
 _SCHEDULED: Final = ExecutionState.SCHEDULED
 
 
@@ -61,8 +64,7 @@ def may_pack(store: Store, execution: Execution) -> bool:
         return False
     return not (
         job.id in store.workflows.steps_by_job
-        or job.id in store.durable.waiters
-        or job.id in store.durable.awaiting
+        or store.durable.is_awaited(job.id)
         or store.keys.kept(job.id) is not None
     )
 
@@ -167,17 +169,21 @@ def _look_up(store: Store, job_id: int) -> Job | None:
     execution = _unpack(store, job_id)
     if execution is None:
         return None
-    store.packed.looked_up.append(execution)
+    store.packed.looked_up[job_id] = execution, store.packed.out[job_id]
     return execution.job
 
 
 def pack_looked_up(store: Store) -> None:
     """Pack again what lookups have unpacked. Call it only where no rule holds a record."""
     packed = store.packed
-    for execution in packed.looked_up:
+    is_bulk = len(packed.looked_up) >= _MIN_MOVED
+    for execution, former in packed.looked_up.values():
         line = None
         if may_pack(store, execution):
             line = packed.by_name.get(line_name(execution.job, execution.due_ms))
+            # A bulk move would fill its target with objects long before the leader found them.
+            if line is None and is_bulk and execution.job.queue != former.model.queue:
+                line = _begin_line(store, [execution])
         if line is not None and not _is_next(store, line, execution):
             _pack(store, line, execution)
             continue
@@ -203,9 +209,14 @@ def room_to_unpack(store: Store, line: Line) -> int:
     """Return how many more jobs a line may have out."""
     if not line.count:
         return 0
-    size = EXECUTION_BYTES + job_bytes(line.model) + line.size // line.count
+    queue = line.model.queue
+    growth = EXECUTION_BYTES + job_bytes(line.model)
+    # Without packing, all of these would start, however long the earlier ones sleep or retry.
+    if line.count * growth <= budget.free_bytes(store, queue):
+        return line.count
+    size = growth + line.size // line.count
     # Each further job adds to the bytes that are out, and takes as much from what is left.
-    fitting = (budget.reserve_bytes(store, line.model.queue) // size - line.out) // 2
+    fitting = (budget.reserve_bytes(store, queue) // size - line.out) // 2
     return max(fitting, MIN_OUT - line.out, 0)
 
 

@@ -33,7 +33,7 @@ def _rewind(store: Store, from_ms: int) -> None:
     """Repair one job at a time, because there may be no room for more as objects."""
     packed = store.packed
     # The repair of the objects may have looked these up after it had listed its own.
-    for execution in list(packed.looked_up):
+    for execution, _ in list(packed.looked_up.values()):
         rewind_one_shot(store, execution.job, from_ms)
     packing.pack_looked_up(store)
     for job_id in packed.stamped_after(store.log_time_ms):

@@ -173,6 +173,16 @@ class DurableIndex:
                 found.update(group)
         return sorted(found, key=lambda one: (one.job.id, one.nominal_ms))
 
+    def is_awaited(self, job_id: int) -> bool:
+        """Return whether an execution other than its parent waits for a job, or for its reply."""
+        if job_id in self.awaiting:
+            return True
+        # A node that has loaded a snapshot lists no dropped wait, so those must not count.
+        for waiter in self.waiters.get(job_id, ()):
+            if waiter.table is not None and job_id in waiter.table.awaited.values():
+                return True
+        return False
+
     def add_waiter(self, waiter: Execution, job_id: int) -> None:
         """Record that an unfinished execution waits for a job that is not its child."""
         self.waiters.setdefault(job_id, set()).add(waiter)

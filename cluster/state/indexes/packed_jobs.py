@@ -159,8 +159,8 @@ class PackedJobs:
         """Whether there has been a line, so that copies may be around. It is not stored."""
         # Only within one entry:
         self.is_applying = False
-        self.looked_up: list[Execution] = []
-        """What lookups have unpacked, to be packed again."""
+        self.looked_up: dict[int, tuple[Execution, Line]] = {}
+        """By job id, what lookups have unpacked and from which line, to be packed again."""
         self.changed: dict[Line, None] = {}
         """The lines that have gained a packed job, or have one fewer out."""
 

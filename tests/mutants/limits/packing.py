@@ -49,6 +49,14 @@ RULES = (
         ["test_rescheduling_needs_no_room_but_an_edit_that_leaves_the_line_does"],
     ),
     Mutant(
+        "a-dropped-wait-prevents-packing",
+        "A node that has loaded a snapshot packs the same jobs as the others.",
+        f"{RULES_OF}::may_pack",
+        "store.durable.is_awaited(job.id)",
+        "job.id in store.durable.waiters",
+        ["test_a_restarted_node_packs_an_awaited_job_only_if_the_others_do"],
+    ),
+    Mutant(
         "a-line-mixes-priorities",
         "Packing changes no result: a job keeps all its settings.",
         "cluster/state/indexes/packed_jobs.py::line_name",

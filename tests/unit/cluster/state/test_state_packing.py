@@ -1,10 +1,13 @@
 """What packing takes and frees. `test_packing_model` shows that it changes no result."""
 
+from itertools import batched, chain
+
 import msgspec
 import pytest
 
 from support.fixtures import start_at_newest_level
 from support.sim.checks.sizes import check_sizes
+from support.workflows.durable_driver import DurableDriver, identity
 from timeball.cluster.state.apply.packing import LINE_BYTES, MIN_OUT
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import ExecutionState
@@ -12,6 +15,7 @@ from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.bulk import BulkRequest
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.definitions import KeyRule, NewJob, Options, RetryPolicy
+from timeball.cluster.state.schema.durable import Awaited, CheckpointKind
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.state.schema.settings import Budget, QueueChange
 from timeball.cluster.state.snapshot import sections
@@ -110,6 +114,17 @@ def test_a_failing_task_stops_when_its_retries_have_taken_their_room_and_others_
     check_sizes(log.machine)
 
 
+def test_a_backlog_that_would_fit_as_objects_starts_although_none_of_it_ends(log):
+    log.apply(op.ConfigureQueue("mail", -1, QueueChange(max_bytes=2**20)))
+    created = log.create_all(*[NewJob("mail", b"\xc0")] * 4_000)
+    fitting = [one.job for one in created if one.job]
+    assert 1_000 < len(fitting) < 4_000
+    log.apply(op.PackJobs(fitting), op.CancelJobs(fitting[::8]))
+    while unpack(log):
+        pass
+    assert log.machine.packed.count == 0
+
+
 def test_a_line_in_a_queue_without_any_room_still_drains(log):
     packed(log, 200)
     log.apply(op.ConfigureQueue("mail", -1, QueueChange(max_bytes=1)))
@@ -128,6 +143,42 @@ def test_a_line_ends_when_its_last_job_moves_to_another_queue(log, is_out):
     log.apply(op.StepBulk(action, 0, None, holds))
     assert (list(log.machine.queues), log.machine.packed.lines) == (["other"], {})
     check_sizes(log.machine)
+
+
+def test_a_packed_backlog_moves_whole_although_it_would_not_fit_as_objects(log):
+    log.apply(op.SetBudget(Budget(2 * 2**20)))
+    lines = [packed(log, 1_000, delay_ms=DAY_MS, tenant=tenant) for tenant in "abcde"]
+    holds = list(chain.from_iterable(zip(*lines, strict=True)))
+    (action,) = log.apply(op.StartBulk(BulkRequest("move", "{}", to_queue="other")))
+    for number, step in enumerate(batched(holds, 250, strict=True)):
+        log.apply(op.StepBulk(action, number, (0, 0), step))
+    assert list(log.machine.queues) == ["other"]
+    assert log.machine.packed.count == 5_000
+    check_sizes(log.machine)
+
+
+def test_a_few_jobs_that_move_begin_no_line(log):
+    holds = packed(log, 500, delay_ms=DAY_MS)
+    (action,) = log.apply(op.StartBulk(BulkRequest("move", "{}", to_queue="other")))
+    log.apply(op.StepBulk(action, 0, None, holds[:10]))
+    assert log.machine.queues["other"].size < LINE_BYTES
+
+
+@pytest.mark.parametrize("drop", [(), ("wait",)])
+def test_a_restarted_node_packs_an_awaited_job_only_if_the_others_do(drop):
+    driver = DurableDriver()
+    other = driver.submit(delay_ms=DAY_MS)
+    run = driver.submit()
+    awaited = Awaited(*identity(other), (other.job.queue,))
+    driver.write(run, "wait", CheckpointKind.CALL, awaited=awaited)
+    driver.suspend(run, drop=drop, delay_ms=DAY_MS)
+    restarted = StateMachine()
+    restarted.load(driver.machine.dump())
+    pack = op.PackJobs([other.job.id])
+    count = driver.apply(pack)
+    restarted.apply(driver.machine.applied_index, op.encode_entry(driver.now_ms, [pack]))
+    assert restarted.digest() == driver.machine.digest()
+    assert count == len(drop)
 
 
 def test_a_repair_of_log_time_leaves_delayed_jobs_packed_with_their_new_times(log):
