@@ -169,8 +169,10 @@ class _Argument:
         others = frozenset(self._parameters.signature.parameters) - {self._name}
         try:
             value = kind.collect(values) if self._is_list else values[0]
-            # This form is only decoded again in this process, so no size limit applies.
-            plain, hints = self._parameters.encode({self._name: value}, others, math.inf)
+            # This form is only decoded again in this process, so it may be large, or hold NaN.
+            plain, hints = self._parameters.encode(
+                {self._name: value}, others, math.inf, any_float=True
+            )
         except (InvalidRequest, LookupError, TypeError) as error:
             raise InvalidArguments(str(error)) from None
         if self._is_list:  # the annotation chooses the container

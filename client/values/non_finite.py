@@ -14,6 +14,7 @@ import msgspec
 
 from timeball.client.messages import TYPES_KEY, ResultTypes, split_result
 from timeball.client.values.rewriting import INSIDE, rewrite
+from timeball.client.values.simple import has_non_finite
 
 _HINT = "floats:"
 _TEXTS = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
@@ -23,7 +24,7 @@ _ENCODED = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 
 def as_texts(stored: Any) -> Any:
     """Replace them in a plain value, which may have its types. One without any is returned."""
-    if not has_any(stored):
+    if not has_non_finite(stored):
         return stored
     numbers = itertools.count()
     real_strings: list[str] = []
@@ -63,13 +64,6 @@ def as_floats(stored: Any, types: ResultTypes) -> tuple[Any, ResultTypes]:
         return float(part) if _is_text(part) and str(next(numbers)) not in real_strings else INSIDE
 
     return rewrite(stored, restore), msgspec.structs.replace(types, hints=types.hints[1:])
-
-
-def has_any(plain: Any) -> bool:
-    """Return whether a plain value holds one."""
-    if type(plain) is dict or type(plain) is list:
-        return any(map(has_any, plain.values() if type(plain) is dict else plain))
-    return type(plain) is float and not math.isfinite(plain)
 
 
 def _is_text(part: Any) -> bool:

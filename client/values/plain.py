@@ -36,7 +36,7 @@ from timeball.client.runtime.containers import (
     SEQUENCE_TYPES,
     SET_TYPES,
 )
-from timeball.client.values import codecs, non_finite, numpy_values, pydantic_models, surrogates
+from timeball.client.values import codecs, numpy_values, pydantic_models, surrogates
 from timeball.client.values.annotations import attributes_of, field_names
 from timeball.client.values.codecs import Codec
 from timeball.client.values.equality import is_cache, is_equal, own_verdict
@@ -50,7 +50,7 @@ from timeball.client.values.rewriting import (
     rewrite,
     unannotated_part,
 )
-from timeball.client.values.simple import is_unicode
+from timeball.client.values.simple import has_non_finite, is_unicode
 from timeball.client.values.zones import ZONES_HINT, UnknownZone, Zones, with_zones
 
 TypeHint = list[str | int]
@@ -551,7 +551,7 @@ def _is_restored(codec: Codec, sent: Any, decoded: Any) -> bool:
     if verdict := own_verdict(sent, decoded):
         return True
     encoded = _encode_with(codec, sent)
-    if non_finite.has_any(encoded):  # NaN equals nothing, so only bytes can be compared
+    if has_non_finite(encoded):  # NaN equals nothing, so only bytes can be compared
         return pack(encoded) == pack(_encode_with(codec, decoded))
     return verdict is None and bool(encoded == _encode_with(codec, decoded))
 

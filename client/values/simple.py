@@ -97,3 +97,10 @@ class SimpleArguments:
             elif is_required:
                 return None
         return None if left else args
+
+
+def has_non_finite(plain: Any) -> bool:
+    """Return whether a plain value holds NaN or an infinity."""
+    if type(plain) is dict or type(plain) is list:
+        return any(map(has_non_finite, plain.values() if type(plain) is dict else plain))
+    return type(plain) is float and not isfinite(plain)

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
+import pydantic
 import pytest
 
 from timeball import App, Workflow, current_execution
@@ -17,6 +18,12 @@ NAN, INF = math.nan, math.inf
 class Summary:
     mean: float
     label: str
+
+
+class Scores(pydantic.BaseModel):
+    mean: float
+    best: float | None
+    each: list[float]
 
 
 class Column:
@@ -36,6 +43,7 @@ CASES = [
         {"ratio": INF, "text": "NaN", "at": datetime(2026, 1, 1, tzinfo=UTC), "more": (NAN, None)},
     ),
     (list[Summary], [Summary(1.5, "Infinity"), Summary(NAN, "empty")]),
+    (list[Scores], [Scores(mean=NAN, best=INF, each=[1.0, NAN])]),
     (dict[int, float], {1: NAN, 2: 0.5}),
     (Column, Column([NAN, 1.0])),
 ]
@@ -66,7 +74,8 @@ def test_they_arrive_as_a_result_a_checkpoint_and_a_childs_result(timeball_recor
     assert list(map(repr, [job.result(), *seen])) == [repr(value)] * 4
 
 
-def test_a_later_step_gets_them(timeball_recording):
+@pytest.mark.parametrize("kind", [list[float], list[float | None], Any])
+def test_a_later_step_gets_them(timeball_recording, kind):
     cluster, app = timeball_recording, App("stats")
 
     @app.task
@@ -74,7 +83,7 @@ def test_a_later_step_gets_them(timeball_recording):
         return NAN if is_empty else 1.0
 
     @app.task
-    def report(means: list[float]) -> str:
+    def report(means: kind) -> str:
         return repr(means)
 
     step = report.step([mean.step(False).output, mean.step(True).output])
@@ -96,3 +105,19 @@ async def test_other_readers_get_strings_and_an_argument_is_still_refused(timeba
     assert (ended.state, ended.result) == ("succeeded", ["NaN", "Infinity", "-Infinity", 1.0])
     with pytest.raises(InvalidRequest, match="not a number"):
         await client.create(payload=NAN)
+
+
+def test_a_step_with_another_annotation_gets_them(timeball_recording):
+    cluster, app = timeball_recording, App("stats")
+
+    @app.task
+    def summarise() -> Summary:
+        return Summary(NAN, "empty")
+
+    @app.task
+    def report(summary: Summary | str) -> str:
+        return repr(summary)
+
+    flow = Workflow(report.step(summarise.step().output)).enqueue()
+    cluster.run_until_idle()
+    assert flow.result() == "Summary(mean=nan, label='empty')"
