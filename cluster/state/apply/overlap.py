@@ -101,6 +101,15 @@ def _resolve_overlap(store: Store, recurrence: Recurrence, execution: Execution)
             skip_occurrence(store, execution, OutcomeKind.SKIPPED, reason)
         elif ahead and store.level >= feature_levels.WAIT_RULES:
             _wait_behind(store, ahead[0], [execution])
+            if rule == BUFFER_ONE and ahead[0].token and origin_of(execution) is Origin.TIMETABLE:
+                _give_backfill_a_turn(store, recurrence)
+
+
+def _give_backfill_a_turn(store: Store, recurrence: Recurrence) -> None:
+    """A schedule whose runs outlast its interval is always busy, and would starve its backfill."""
+    backfills = recurrence.backfills
+    if backfills is not None and store.level >= feature_levels.YIELDING_BACKFILLS:
+        backfills.has_turn = bool(backfills.waiting) and not backfills.at_once
 
 
 def _note_delay(store: Store, recurrence: Recurrence, due: Execution) -> bool:

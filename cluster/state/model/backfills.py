@@ -73,6 +73,7 @@ def remove_live(recurrence: Recurrence, run: Execution) -> None:
 
 def _stop_waiting(backfills: Backfills, run: Execution) -> None:
     del backfills.waiting[bisect_left(backfills.waiting, _turn(run), key=_turn)]
+    backfills.has_turn = False
 
 
 def _turn(run: Execution) -> tuple[int, int]:

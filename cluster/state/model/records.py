@@ -430,6 +430,7 @@ BackfillsRecord: Any = layout(
     ("latest_ms", "int"),
     ("delayed_ms", "int"),
     ("ended", "dict[int, EndedRun]"),
+    ("has_turn", "bool"),
 )
 
 
@@ -452,6 +453,8 @@ class Backfills:
         """The nominal time of the latest run that a backfill has delayed; see `apply.overlap`."""
         self.ended: dict[int, EndedRun] = {}
         """For each backfilled time, the run that has ended last. The oldest entry is the first."""
+        self.has_turn = False
+        """Whether the first of `waiting` goes before the due runs; see `apply.overlap`."""
         self.others: dict[int, Execution] = {}
         """The scheduled and triggered runs, by nominal time."""
         self.begun: dict[int, Execution] = {}
@@ -463,8 +466,10 @@ class Backfills:
 
     def stored(self) -> BackfillsRecord | None:
         """Return None while the stored fields have their defaults, as they do below level 24."""
-        if self.at_once or self.latest_ms or self.delayed_ms or self.ended:
-            return BackfillsRecord(self.at_once, self.latest_ms, self.delayed_ms, self.ended)
+        if self.at_once or self.latest_ms or self.delayed_ms or self.ended or self.has_turn:
+            return BackfillsRecord(
+                self.at_once, self.latest_ms, self.delayed_ms, self.ended, self.has_turn
+            )
         return None
 
     @staticmethod
@@ -474,6 +479,7 @@ class Backfills:
         backfills.latest_ms = record.latest_ms
         backfills.delayed_ms = record.delayed_ms
         backfills.ended = record.ended
+        backfills.has_turn = record.has_turn
         return backfills
 
 

@@ -43,7 +43,7 @@ _SCHEDULED: Final = ExecutionState.SCHEDULED
 _SKIPPED: Final = ExecutionState.SKIPPED
 _FIRED: Final = OutcomeKind.FIRED
 _BACKFILL_RANK: Final = 7
-"""Above the other ranks of `place_in_line`."""
+"""Above the other ranks of `place_in_line`. The one before it is that of a due run."""
 _STATE_NAMES: Final = [state.name.lower() for state in ExecutionState]
 
 
@@ -195,7 +195,8 @@ def place_in_line(execution: Execution, level: int) -> tuple[int, int, int, int]
     backfills = None if recurrence is None else recurrence.backfills
     if backfills is not None and not execution.token and level >= YIELDING_BACKFILLS:
         if is_backfilled(execution):
-            return _BACKFILL_RANK, 0, execution.sequence, execution.nominal_ms
+            rank = _BACKFILL_RANK - 1 if backfills.has_turn else _BACKFILL_RANK
+            return rank, 0, execution.sequence, execution.nominal_ms
         # Behind the run that is yet to come, a backfill would never start.
         if backfills.waiting and _is_upcoming(execution):
             return _BACKFILL_RANK + 1, execution.due_ms, execution.sequence, execution.nominal_ms

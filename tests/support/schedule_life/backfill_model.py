@@ -35,6 +35,7 @@ class Days:
         self.successes, self.backfilled = set(), set()
         self.failures, self._failed_time, self._triggered = 0, None, []
         self._latest_backfilled = self._delayed_time = None
+        self._backfill_has_turn = False
 
     def _times(self, first_day, last_day):
         days = (first_day + n * DAY for n in range((last_day - first_day).days + 1))
@@ -67,6 +68,9 @@ class Days:
                 self._delayed_time = run.time if run.is_delayed else None
             if len(others) > (overlap == "buffer_one") and not run.is_delayed:
                 return
+            if others and others[0].began_with and not (run.is_delayed or run.is_triggered):
+                waits = any(x.is_backfilled and not x.began_with for x in self.line)
+                self._backfill_has_turn = waits and not self.at_once
         elif overlap == "cancel_running":
             for other in others:
                 if other.began_with:
@@ -119,7 +123,7 @@ class Days:
                     run.retries_at or self.now,
                     run.time not in started_times,
                 )
-            return (2 + run.is_backfilled,)
+            return (2 + (run.is_backfilled != self._backfill_has_turn),)
 
         return sorted(runs, key=place)
 
@@ -140,6 +144,7 @@ class Days:
         leading = shared if self.definition.overlap == "allow" else shared[:1]
         starting = [run for run in leading + own[: self.at_once] if not run.is_running]
         for run in starting:
+            self._stop_waiting(run)
             previous = self._previous_success(run, started.get(run.time))
             card = self.definition.card if run.card is None else run.card
             run.began_with = run.began_with or (run.time, card, previous)
@@ -158,7 +163,12 @@ class Days:
             elif outcome == "die":
                 self._end(run, "dead")
 
+    def _stop_waiting(self, run):
+        if run.is_backfilled and not run.began_with:
+            self._backfill_has_turn = False
+
     def _end(self, run, state):
+        self._stop_waiting(run)
         self.line.remove(run)
         if run.began_with or not run.is_repeat:  # a repeat that never began changes nothing
             self.ended[run.time] = state

@@ -1,5 +1,6 @@
 """A backfill runs the days that were asked for, and costs its schedule no run and no alert."""
 
+import asyncio
 from datetime import UTC, date, datetime, timedelta
 
 import pytest
@@ -286,3 +287,20 @@ def test_backfill_without_a_schedule_names_the_remedy(timeball_recording):
 
     with pytest.raises(NotFound, match="start a worker"):
         undeclared.backfill(january(1), january(2))
+
+
+async def test_a_backfill_takes_turns_with_a_schedule_that_is_always_busy(timeball_cluster):
+    cluster, lags, old = timeball_cluster, [], []
+
+    @App("etl").task(name="sync", schedule=Cron("* * * * *", overlap="buffer_one"))
+    async def sync() -> None:
+        at = current_execution().scheduled_at
+        (old if at < START else lags).append(cluster.now - at)
+        await asyncio.sleep(200 if at < START else 90)
+
+    async with Worker(cluster.client(), tasks=[sync], lease_ms=600_000):
+        await cluster.advance(minutes=3)
+        await sync.abackfill(START - timedelta(minutes=5), START - timedelta(minutes=1))
+        await cluster.advance(hours=1)
+    assert len(old) == 5
+    assert max(lags) < timedelta(minutes=8)  # it catches up before the next backfilled run
