@@ -10,6 +10,7 @@ and turns are exact while each window has more jobs than claims take during one 
 import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import islice
 from typing import Final
 
 from timeball.cluster.dispatch.config import PackingSettings
@@ -73,7 +74,10 @@ class Windows:
     def start(self) -> None:
         """Find the windows that earlier leaders have left, and fill them."""
         now_ms = self._now_ms()
-        for job_id in self._state.packed.out:
+        # A failing campaign has too many jobs out for one step, but windows were unpacked last. One
+        # that is missed is merely filled a second time.
+        latest = list(islice(reversed(self._state.packed.out), self._settings.all_windows))
+        for job_id in reversed(latest):
             job = self._state.job_object(job_id)
             assert job is not None
             assert isinstance(job.executions, Execution)

@@ -136,6 +136,22 @@ async def test_a_new_leader_fills_no_window_twice(world):
         assert len(world.state.pending) == WINDOW
 
 
+async def test_a_new_leader_finds_a_window_without_examining_every_retry(world, monkeypatch):
+    await lead(world)
+    retry = RetryPolicy(initial_ms=HOUR_MS, max_ms=HOUR_MS, jitter_pct=0)
+    await add(world, 400, delay_ms=70_000, retry=retry)
+    await world.pass_ms(71_000)
+    for _ in range(200):
+        await world.fail(*await world.claim())
+    examined = []
+    may_pack = world.state.may_pack
+    monkeypatch.setattr(world.state, "may_pack", lambda x: examined.append(x) or may_pack(x))
+    waiting = len(world.state.pending)
+    await lead(world, 3, packing=replace(SMALL, all_windows=100), packs=False)
+    assert len(examined) <= 100
+    assert len(world.state.pending) == waiting
+
+
 async def test_a_job_that_is_made_due_passes_a_window_that_is_not_due_yet(world):
     await lead(world)
     holds = await add(world, 200, delay_ms=70_000)
