@@ -30,7 +30,7 @@ STRICT_WARNINGS = "error::UserWarning,error::DeprecationWarning,error::PendingDe
 last until the release before a removal."""
 PYTEST_OPTIONS = (
     "--disable-plugin-autoload",
-    *("-p", "timeball.bench.pytest_plugin", "-p", "pytest_asyncio.plugin"),
+    *("-p", "timeball.pytest_plugin", "-p", "pytest_asyncio.plugin"),
     *("-o", "asyncio_default_fixture_loop_scope=function"),
     *("-W", "ignore::pytest.PytestAssertRewriteWarning"),
 )

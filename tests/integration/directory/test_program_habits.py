@@ -156,7 +156,7 @@ def test_end_to_end(worker): pass
 def test_unit(timeball_immediate): pass
 """
     product.write("test_shop.py", TASKS % ([],) + tests)
-    plugin = ("--disable-plugin-autoload", "-p", "timeball.bench.pytest_plugin")
+    plugin = ("--disable-plugin-autoload", "-p", "timeball.pytest_plugin")
     assert "order the fixtures" in product.python("-m", "pytest", "-Werror", "-rP", *plugin)
 
 

@@ -389,7 +389,7 @@ def test_wrong(client, timeball_immediate): pass
 def test_right(timeball_immediate, client): pass
 """
     product.write("test_web.py", TASKS + tests)
-    plugin = ("--disable-plugin-autoload", "-p", "timeball.bench.pytest_plugin")
+    plugin = ("--disable-plugin-autoload", "-p", "timeball.pytest_plugin")
     summary = product.python("-m", "pytest", *plugin).partition("warnings summary")[2]
     assert "order the fixtures" in summary
     assert ("test_wrong" in summary, "test_right" in summary) == (True, False)

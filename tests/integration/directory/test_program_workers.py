@@ -272,7 +272,7 @@ def test_start_in_ready_does_nothing_in_djangos_own_commands(product, command, s
 def test_pytest_warns_of_a_real_worker_beside_a_fixture(product, test, warnings):
     product.write("web.py", "from tasks import *\napp.running().start()")
     product.write("test_web.py", test)
-    plugin = ("--disable-plugin-autoload", "-p", "timeball.bench.pytest_plugin")
+    plugin = ("--disable-plugin-autoload", "-p", "timeball.pytest_plugin")
     summary = product.python("-m", "pytest", *plugin).partition("warnings summary")[2]
     assert summary.count("real jobs of dir:") == warnings
 

@@ -69,7 +69,7 @@ import sys
 
 def test_nothing_was_imported():
     loaded = {name for name in sys.modules if name.startswith("timeball.")}
-    assert loaded == {"timeball.bench", "timeball.bench.pytest_plugin"}
+    assert loaded == {"timeball.pytest_plugin"}
     sys.modules["timeball.cluster.dev.embedded"] = None
 
 def test_uses_the_fixture(timeball_sync_cluster):
