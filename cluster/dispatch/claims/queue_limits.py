@@ -292,7 +292,7 @@ class QueueLimits:
         queue = limiter.queue
         offered = request.offered
         tasks = request.tasks
-        has_keys = limiter.limits_keys and queue in self._ready.keyed
+        has_keys = queue in self._ready.keyed and limiter.limits_keys
         if not has_keys and queue not in self._ready.lanes:
             executions = self._ready.take(
                 queue, limit, offered, tasks, MAX_CLAIM_BYTES, only_resumptions

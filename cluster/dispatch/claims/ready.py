@@ -92,6 +92,8 @@ class ReadyWork:
 
     def in_line_ms(self, execution: Execution) -> int:
         """Return the time that decides an execution's place among those of its priority."""
+        if not self.moved_up:  # a lookup would box the default, for every job
+            return execution.due_ms
         return self.moved_up.get(execution, execution.due_ms)
 
     def needs(self, execution: Execution) -> Needs:
@@ -190,7 +192,7 @@ class ReadyWork:
         else:  # a run that has begun keeps its definition when its schedule is edited
             priority = definition_of(execution).priority
             payload = payload_of(execution)
-        due_ms = self.in_line_ms(execution) if self.moved_up else execution.due_ms
+        due_ms = self.in_line_ms(execution)
         sequence = execution.sequence
         ready = self._queues.get(name)
         if ready is None:
