@@ -6,6 +6,7 @@ Run `timeball worker tasks` and `uvicorn app:app`; see ../README.md.
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 from fastapi import FastAPI
 from fastapi.responses import FileResponse, Response
@@ -47,7 +48,7 @@ async def output(job_id: str, after: str = "") -> EventSourceResponse:
     """Relay the stream from a position. This kind of response ends when the server stops."""
     job = await research.ajob(job_id)
     await anext(aiter(job.stream("output", after=after, follow=False)), None)  # checks it
-    reader = job.stream("output", str | dict, after=after)
+    reader = job.stream("output", str | dict[str, Any], after=after)
 
     async def events() -> AsyncIterator[dict[str, str]]:
         async for item in reader:
