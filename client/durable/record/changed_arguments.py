@@ -76,8 +76,10 @@ class Snapshot:
                 return None
             return {"added": _encode([*after - before]), "gone": _encode([*before - after])}
         if type(before) is dict:
-            order = iter(before)  # a key that has moved is gone, and is put again
-            in_place = set(takewhile(lambda key: key in order, after))
+            in_place = set(after)
+            if list(before) != list(after):  # a key that has moved is gone, and is put again
+                order = iter(before)
+                in_place = set(takewhile(lambda key: key in order, after))
             gone = [key for key in before if key not in in_place]
             put = [
                 [_encode(key), self._item(each)]
