@@ -11,6 +11,7 @@ import itertools
 from compression import zstd
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from support.record_fields import (
@@ -42,6 +43,8 @@ PACKED_NUMBERS = fields(RememberedClaim="_numbers", RememberedRequest="_numbers"
 @functools.cache
 def annotations_of(kind):
     """Compiled classes do not list their annotations, so read the source."""
+    if issubclass(kind, msgspec.Struct):  # a layout has no class statement
+        return {name: str(each) for name, each in kind.__annotations__.items()}
     path = ROOT.joinpath(*kind.__module__.split(".")[1:]).with_suffix(".py")
     (body,) = [
         x for x in ast.parse(path.read_text()).body if getattr(x, "name", "") == kind.__name__
