@@ -30,6 +30,7 @@ from timeball.cluster.directory.start_progress import StartProgress
 from timeball.cluster.directory.takeover import HeldDisk, taking_over
 from timeball.cluster.directory.upgrade_backup import back_up
 from timeball.cluster.raft.config import RaftSettings
+from timeball.cluster.raft.consensus import Consensus
 from timeball.cluster.raft.errors import Corrupted, DiskFull, Halted, Misconfigured
 from timeball.cluster.raft.members import Members
 from timeball.cluster.raft.storage.filesystem import RealDisk
@@ -106,6 +107,9 @@ async def _run(
         group.upgrader.before_raise = partial(back_up, group.services)
         try:
             await node.start()
+            # Only now, because a leader needs all that `start` loads, such as extended leases.
+            assert isinstance(group.consensus, Consensus)
+            group.consensus.lead_alone()
             await _wait_until_started(group, disk.progress)
             is_draining = group.dispatcher.has_lease_of_stopping_worker
             Lifetime(node.request_stop, is_draining, successors=disk.listen(STOP_SOCKET))

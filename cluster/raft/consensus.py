@@ -217,6 +217,17 @@ class Consensus:
         self._started = True
         self._tick()
 
+    def lead_alone(self) -> None:
+        """End an only member's waits for other nodes. Call it only if the node has no Raft port.
+
+        A node with a port must wait: if its disk was emptied, its former cluster may still dial it.
+        """
+        engine = self._running
+        if not engine.others:
+            engine.membership.expect_no_peer()
+            engine.timer.expire()
+            engine.tick()
+
     def _tick(self) -> None:
         engine = self._running
         engine.tick()

@@ -298,6 +298,10 @@ class Membership:
         self._contacted_at = self._engine.clock()  # a bootstrap waits for the peer's introduction
         self._introduce(peer)
 
+    def expect_no_peer(self) -> None:
+        """Let a node that is alone in its file bootstrap without waiting to be dialled."""
+        self._contacted_at = float("-inf")
+
     def disconnected(self, peer: str) -> None:
         # The peer may return with another disk, so its report must not count for a bootstrap.
         self._seen.pop(peer, None)

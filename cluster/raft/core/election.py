@@ -71,6 +71,11 @@ class ElectionTimer:
         self.deadline = now + self._timeout_s
         self._excused = False
 
+    def expire(self) -> None:
+        """Make the next check start an election, even if that check is late."""
+        self.deadline = float("-inf")
+        self._excused = True
+
     def heard_leader(self, now: float) -> None:
         self._last_contact = now
         self._wait(now)

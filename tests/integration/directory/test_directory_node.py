@@ -12,7 +12,15 @@ import pytest
 import tzdata
 
 import timeball
-from support.directories import CREATE, SERVICE_USER, payloads, processes_in, refusal, until
+from support.directories import (
+    CREATE,
+    SERVICE_USER,
+    kill_all,
+    payloads,
+    processes_in,
+    refusal,
+    until,
+)
 from timeball.client import Client, SyncClient
 from timeball.cluster.directory.lifetime import LINGER_S
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
@@ -46,6 +54,20 @@ def test_twenty_processes_that_start_at_once_get_one_node(product):
     assert payloads(product.url) == list(range(20))
     product.wait_until_no_process_is_left()
     assert "no program uses the directory" in product.log
+
+
+def test_node_waits_for_no_election_timeout(product):
+    endless_timeout = """
+from functools import partial
+from timeball.cluster.directory import node
+waits = {"election_min_s": 600, "election_max_s": 700, "leader_fallback_s": 700}
+node.RaftSettings = partial(node.RaftSettings, **waits, idle_timeout_s=3_000)
+"""
+    for _ in ("a new directory", "an old one"):
+        product.python("-c", CREATE, **product.in_node(endless_timeout))
+        kill_all(product.jobs)
+        product.wait_until_no_process_is_left()
+    assert (product.node_starts, payloads(product.url)) == (2, [1, 1])
 
 
 def test_client_that_arrives_as_the_node_ends_gets_the_next_one(product):

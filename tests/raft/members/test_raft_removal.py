@@ -162,6 +162,21 @@ async def test_emptied_first_node_whose_file_lists_only_itself_rejoins():
 
 
 @virtual
+async def test_node_without_a_port_leads_at_once_on_a_new_disk_and_on_an_old_one():
+    cluster = Cluster("a")
+    for entry in (b"one", b"two"):
+        await cluster.start("a")
+        await asyncio.sleep(0.1)
+        assert cluster["a"].consensus.role != "leader", "with a port, it waits to be dialled"
+        cluster["a"].consensus.lead_alone()
+        await asyncio.sleep(0.01)
+        assert cluster["a"].consensus.role == "leader"
+        await cluster.propose(entry)
+        assert cluster["a"].machine.entries()[-1] == entry
+        cluster.kill("a")
+
+
+@virtual
 async def test_emptied_first_node_that_only_a_joining_node_reaches_starts_no_second_cluster():
     cluster = await started("a")
     for name in "bc":
