@@ -2,10 +2,13 @@
 
 The wait is the leader's due time minus the leader's time in the response, counted on the monotonic
 clock from the response's arrival. So no execution starts early, whatever this machine's wall clock
-says and however long the response took. A worker whose monotonic clock is coarse requests nothing
-ahead, and leaves the wait to the leader.
+says and however long the response took. Each response is timed by itself, because the previous one
+may be of another leader, or from before a step of its clock. A worker whose monotonic clock is
+coarse requests nothing ahead, and leaves the wait to the leader.
 
-Wake-ups are spaced a few milliseconds apart, because one costs as much as several short handlers.
+A wake-up costs as much as several short handlers, so a pause follows it, which grows with the
+number of jobs that it has started. Up to about 6,000 jobs a second, that pause ends before the next
+millisecond. At higher rates it gathers the jobs of `TICK_MS`.
 """
 
 # Compiled with mypyc.
@@ -18,19 +21,22 @@ from collections.abc import Callable
 from itertools import count
 from typing import Any, Final
 
+from timeball._system.clocks import HAS_TIMERFD, TimerFd
 from timeball.client.messages import Claimed
 from timeball.client.transport.scopes import clock_of
 from timeball.client.worker.lease import Lease
 
 _ROUNDING_S: Final = 1e-6
 TICK_MS: Final = 3
-"""The least time between two wake-ups. Waking costs as much as several short handlers."""
+"""The longest pause after a wake-up."""
+_JOBS_PER_TICK: Final = 20
+"""A wake-up that starts this many jobs is followed by the longest pause."""
 
 
 class Upcoming:
     """Calls `due` with leases as they come due, and with the response that brought them."""
 
-    def __init__(self, due: Callable[[list[Lease], Claimed], None]) -> None:
+    def __init__(self, due: Callable[[list[Lease], Claimed], None], *, is_real_time: bool) -> None:
         self._due = due
         self._loop = asyncio.get_running_loop()
         self._clock = clock_of(self._loop)
@@ -39,15 +45,29 @@ class Upcoming:
         thread that removes a group owns it."""
         # This counter breaks ties in the heap, because lists of leases cannot be compared.
         self._order = count()
-        self._fired_s = -math.inf
+        self._paused_until_s = -math.inf
+        self._is_gathering = False
+        """Whether the latest pause is the longest. A precise end would not be worth its cost."""
         self._timer: asyncio.TimerHandle | None = None
+        self._is_asyncio = isinstance(self._loop, asyncio.BaseEventLoop)
+        self._may_use_timerfd = HAS_TIMERFD and is_real_time
+        self._timerfd: TimerFd | None = None
+        """Fires before `_timer`, which Linux rounds up to whole milliseconds."""
+        self._is_timerfd_set = False
 
     def __len__(self) -> int:
         return sum(len(group[2]) for group in list(self._groups))
 
-    def delay_until_due(self, leases: list[Lease], claimed: Claimed) -> list[Lease]:
+    def now_s(self) -> float:
+        """Read the clock of the waits."""
+        return self._clock()
+
+    def delay_until_due(
+        self, leases: list[Lease], claimed: Claimed, arrived_s: float
+    ) -> list[Lease]:
         """Keep the leases of a response that are not due yet, and return the others."""
-        now_s = self._clock()
+        # The leader's millisecond `now_ms` has begun no later than this.
+        began_s = arrived_s - claimed.now_fraction_us / 1_000_000
         ready: list[Lease] = []
         group: list[Lease] = []
         now_ms = claimed.now_ms
@@ -62,7 +82,7 @@ class Upcoming:
                 self._push(group, due_s, claimed)
                 group = []
                 group_ms = due_ms
-                due_s = now_s + (due_ms - now_ms) / 1_000
+                due_s = began_s + (due_ms - now_ms) / 1_000
             # The fetcher releases leases that have waited too long for a slot, counted from this
             # time. The wait until the due time must not count.
             lease.arrived_ms = int(due_s * 1_000)
@@ -84,7 +104,10 @@ class Upcoming:
     def close(self) -> None:
         """Forget all leases."""
         self.take_all()
+        self._may_use_timerfd = False
         self._set_timer()
+        if self._timerfd is not None:
+            self._timerfd.close()
 
     def _push(self, group: list[Lease], due_s: float, claimed: Claimed) -> None:
         if group:
@@ -95,24 +118,42 @@ class Upcoming:
             self._timer.cancel()
             self._timer = None
         # Unlike an index, a slice cannot fail if another thread has just emptied the heap.
-        if first := self._groups[:1]:
-            at_s = max(first[0][0], self._fired_s + TICK_MS / 1_000)
+        first = self._groups[:1]
+        if not first:
+            self._set_timerfd(0)
+            return
+        wait_s: float = max(first[0][0], self._paused_until_s) - self._clock()
+        self._set_timerfd(0 if self._is_gathering else math.ceil(max(wait_s, 0.0) * 1e9))
+        if not self._is_asyncio:
             # uvloop rounds to the nearest millisecond, and would spin for less than half of one.
-            wait_ms = math.ceil((at_s - _ROUNDING_S - self._clock()) * 1_000)
-            self._timer = self._loop.call_later(wait_ms / 1_000, self._fire)
+            wait_s = math.ceil((wait_s - _ROUNDING_S) * 1_000) / 1_000
+        self._timer = self._loop.call_later(wait_s, self._fire)
+
+    def _set_timerfd(self, wait_ns: int) -> None:
+        """Make the timerfd fire after this time, if there is one. 0 disarms it."""
+        if wait_ns and self._timerfd is None and self._may_use_timerfd:
+            with contextlib.suppress(OSError):  # no descriptor is free, so the jobs start later
+                self._timerfd = TimerFd(self._fire)
+        if self._timerfd is not None and (wait_ns or self._is_timerfd_set):
+            self._timerfd.set_after(wait_ns)
+            self._is_timerfd_set = wait_ns > 0
 
     def _fire(self) -> None:
-        self._timer = None
-        self._fired_s = self._clock()
+        fired_s = self._clock()
         groups = self._groups
-        now_s = self._fired_s + _ROUNDING_S
+        now_s = fired_s + _ROUNDING_S
+        started = 0
         while (first := groups[:1]) and first[0][0] <= now_s:
             try:
                 group = heapq.heappop(groups)
             except IndexError:
                 break
             if group is first[0]:
+                started += len(group[2])
                 self._due(group[2], group[3])
             else:  # another thread has taken the first
                 heapq.heappush(groups, group)
+        self._is_gathering = started >= _JOBS_PER_TICK
+        pause_ms = TICK_MS * min(started, _JOBS_PER_TICK) / _JOBS_PER_TICK
+        self._paused_until_s = fired_s + pause_ms / 1_000
         self._set_timer()

@@ -60,7 +60,7 @@ from timeball.cluster.raft.storage.recovery import recover_from_survivor
 from timeball.cluster.runtime.advice import advise_for_server, recovery_advice
 from timeball.cluster.runtime.resources import MIB, configure_malloc, plan_memory
 from timeball.cluster.runtime.timerfd import best_timers
-from timeball.cluster.runtime.timers import Timers, wall_clock_ms
+from timeball.cluster.runtime.timers import Timers, wall_clock_ms, wall_clock_us
 from timeball.cluster.server.command_errors import CommandFailed, reporting_errors, warn
 from timeball.cluster.server.exit_codes import EXIT_CONFIG, EXIT_DAMAGED, EXIT_REMOVED
 from timeball.cluster.server.node import Node
@@ -130,6 +130,7 @@ async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
         replace(settings, join=True) if marked else settings,
         name,
         wall_clock_ms=wall_clock_ms,
+        wall_clock_us=wall_clock_us,
         clock=time.monotonic,
         rng=random.SystemRandom(),
         timers=timers,

@@ -39,7 +39,7 @@ from timeball.cluster.raft.transport.messages import Message
 from timeball.cluster.runtime.advice import advise_for_directory, recovery_advice
 from timeball.cluster.runtime.resources import MIB, MemoryPlan, configure_malloc, plan_memory
 from timeball.cluster.runtime.timerfd import best_timers
-from timeball.cluster.runtime.timers import Timers, wall_clock_ms
+from timeball.cluster.runtime.timers import Timers, wall_clock_ms, wall_clock_us
 from timeball.cluster.server.group import RaftGroup
 from timeball.cluster.server.node import Node
 
@@ -156,6 +156,7 @@ def _build(
         settings,
         DATA,
         wall_clock_ms=wall_clock_ms,
+        wall_clock_us=wall_clock_us,
         clock=time.monotonic,
         rng=random.SystemRandom(),
         network=_NoPeers(),

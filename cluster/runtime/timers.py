@@ -68,6 +68,11 @@ def wall_clock_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
+def wall_clock_us() -> int:
+    """Return the current time in epoch microseconds."""
+    return time.time_ns() // 1_000
+
+
 class Alarm(Protocol):
     """A one-shot kernel timer. From its time on, it calls back until it is set again."""
 

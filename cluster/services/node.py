@@ -125,6 +125,8 @@ class Services:
     """Renders the node's metrics in the Prometheus text format."""
     openapi_document: Callable[[], bytes]
     """Built before the node serves, because building it would stall the event loop."""
+    wall_clock_us: Callable[[], int] = lambda: 0
+    """The unguarded wall clock in microseconds, or 0; see `fraction_us`."""
     ask_node: Callable[[str, Request], Awaitable[Response]] | None = None
     """Sends a read to the node at a base URL. Raises Unavailable if there is no response."""
     forward: Callable[[Request], Awaitable[Response]] | None = None
@@ -189,6 +191,12 @@ class Services:
         """Return the current time, but never less than log time, even if the clock steps back."""
         # The state's timestamps are in log time, and none of its past events may seem to lie ahead.
         return max(self.wall_clock_ms(), self.state.log_time_ms)
+
+    def fraction_us(self, now_ms: int) -> int:
+        """Return how much of the millisecond `now_ms` has passed, or 0 if that is not known."""
+        passed_us = self.wall_clock_us() - now_ms * 1_000
+        # A wall clock that shows another millisecond may be wrong, and not the node's time.
+        return passed_us if 0 <= passed_us < 1_000 else 0
 
     def diagnosis(self) -> Diagnosis | None:
         """Begin to find out why jobs wait. Returns None unless this node leads."""

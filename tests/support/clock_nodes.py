@@ -42,6 +42,9 @@ class Nodes(Cluster):
     def true_ms(self):
         return EPOCH_MS + int(self.loop.time() * 1000)
 
+    def true_us(self):
+        return EPOCH_MS * 1_000 + int(self.loop.time() * 1_000_000)
+
     async def start(self, *names):
         for name in names or self.members:
             member = self.members[name]
@@ -50,6 +53,7 @@ class Nodes(Cluster):
                 parse_settings(open_unless_keyed(self._config), Path("/data/timeball.toml")),
                 name,
                 wall_clock_ms=lambda name=name: self.true_ms() + self.skews[name],
+                wall_clock_us=lambda name=name: self.true_us() + 1_000 * self.skews[name],
                 clock=self.loop.time,
                 rng=random.Random(self.rng.random()),
                 network=member.endpoint,

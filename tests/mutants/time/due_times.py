@@ -6,6 +6,7 @@ LEASES = "cluster/state/apply/leases.py"
 SCHEDULER = "cluster/dispatch/scheduler.py"
 CLAIMS = "cluster/dispatch/claims/matcher.py"
 NOT_EARLY = ["test_sleep_does_not_end_before_its_time"]
+CHANGING_CLOCKS = ["test_no_job_starts_early_through_failovers_and_steps_of_the_clocks"]
 TABLES = "cluster/state/apply/durable/tables.py"
 ONCE = ["test_occurrence_starts_its_workflow_once_in_order_and_is_never_leased"]
 SCHEDULED = "cluster/state/apply/workflows/scheduled.py"
@@ -76,6 +77,30 @@ RULES = (
         "if due_ms <= now_ms:",
         "if True:",
         ["test_steady_stream_of_jobs_is_delivered_ahead_and_none_starts_early"],
+    ),
+    Mutant(
+        "an-earlier-response-times-jobs",
+        "A job is timed by its own response, and by no earlier leader or setting of the clock.",
+        "client/worker/upcoming.py::Upcoming.delay_until_due",
+        "began_s + (due_ms - now_ms) / 1_000",
+        "due_ms / 1_000 + globals().setdefault(str(self._loop), began_s - now_ms / 1_000)",
+        CHANGING_CLOCKS,
+    ),
+    Mutant(
+        "the-wait-loses-a-whole-millisecond",
+        "A worker shortens its wait by no more than what had passed of the leader's millisecond.",
+        "client/worker/upcoming.py::Upcoming.delay_until_due",
+        "claimed.now_fraction_us",
+        "999",
+        CHANGING_CLOCKS,
+    ),
+    Mutant(
+        "a-wrong-clock-gives-the-fraction",
+        "A leader reports a fraction only if its wall clock shows the millisecond of its time.",
+        "cluster/services/node.py::Services.fraction_us",
+        "passed_us if 0 <= passed_us < 1_000 else 0",
+        "max(passed_us, 0)",
+        CHANGING_CLOCKS,
     ),
     Mutant(
         "a-coarse-clock-times-jobs",

@@ -9,7 +9,6 @@ import pytest
 from support.virtual_latency import Distant, lease_ahead
 from timeball.client import At, NewJob, Worker, Workflow, current_execution, task
 from timeball.client.testing import VirtualCluster
-from timeball.client.worker.upcoming import TICK_MS
 
 
 @pytest.fixture
@@ -131,7 +130,8 @@ async def test_steady_stream_of_jobs_is_delivered_ahead_and_none_starts_early(
         await cluster.advance(seconds=1)
     assert len(handler.ms) == 400
     assert min(handler.ms) >= 0
-    assert max(handler.ms) <= TICK_MS
+    assert max(handler.ms) <= 1
+    assert max(handler.ms[50:]) == 0, "only a new worker's first, small claims wait at the leader"
     assert len(client.granted) < 60
 
 

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from timeball.cluster.runtime.timerfd import TimerFd
+from timeball._system.clocks import TimerFd
 
 
 async def test_timerfd_fires_from_its_deadline_until_it_is_reset():
