@@ -8,7 +8,7 @@ import functools
 
 from timeball.cluster.api.calls.auditing import AuditRule
 from timeball.cluster.api.calls.call import BoundHandler
-from timeball.cluster.api.calls.consistency import confirming_not_found
+from timeball.cluster.api.calls.consistency import confirming_not_found, refusing_after_unload
 from timeball.cluster.api.calls.spec import Endpoint
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.encoding.handler_results import Handler
@@ -119,6 +119,7 @@ def route_of(endpoint: Endpoint, services: Services) -> Route:
         handler = marking_idempotent(handler, services)
     # A follower may be behind, so a read that finds nothing is repeated as a strong read.
     if endpoint.kind == "read":
+        handler = refusing_after_unload(handler, services.state)
         handler = confirming_not_found(handler, services.replica)
     return Route(
         method=endpoint.method,

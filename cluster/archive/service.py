@@ -224,6 +224,8 @@ class ArchiveService(Archive):
         replica = self._replica
         if replica.role == "leader":
             return replica.leading_term is not None
+        if self._state.is_unloaded:
+            return False
         lag = replica.known_commit_index - replica.applied_index
         return replica.quorum_seen and lag <= (0 if self._aged is None else 100)
 

@@ -43,6 +43,7 @@ class FailureWriter:
         summary = self._storage.summary
         return (
             summary.needs_write_back
+            and not self._state.is_unloaded
             and self._feed.skipped_index <= summary.index <= self._feed.index
             and not (summary.needs_peers or summary.disk_low)
         )

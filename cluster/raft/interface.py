@@ -89,6 +89,9 @@ class Loading(Protocol):
 class StateMachine(Protocol):
     """The replicated state: it reads no clock and never raises from `apply`."""
 
+    is_unloaded: bool
+    """True from `unload` until a snapshot is loaded. No entry may be applied meanwhile."""
+
     def apply(self, index: int, entry: bytes) -> Applied:
         """Apply one committed entry; the same bytes in the same order give the same state."""
 
@@ -104,6 +107,12 @@ class StateMachine(Protocol):
 
     def loading(self) -> Loading:
         """Start loading a snapshot. The current state stays in use until it is replaced."""
+
+    def fits_beside(self, snapshot_bytes: int) -> bool:
+        """Return whether memory surely holds this state and that of a snapshot of this size."""
+
+    def unload(self) -> Iterable[None]:
+        """Give up the state. Iterating over the result frees it in small steps."""
 
     def digest(self) -> str:
         """A hash of the whole state, equal on nodes that applied the same entries."""

@@ -14,7 +14,8 @@ _BASE_BYTES: Final = 128 * MIB
 """The interpreter, the archive's process, caches, buffers to peers and the newest log entries."""
 _MIN_USABLE_BYTES: Final = 48 * MIB
 _STATE_PCT: Final = 40
-"""A node holds two states while it installs a snapshot. Clients get what is left."""
+"""A node has room for two budgets: for packed bytes, which count half, or for a second state while
+it installs a snapshot. Clients get what is left."""
 _MAX_BUFFER_BYTES: Final = 128 * MIB
 _THREAD_BYTES: Final = 48 * MIB
 """Address space for the stacks of the threads that a node starts later."""

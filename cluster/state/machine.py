@@ -407,6 +407,11 @@ class StateMachine(StateReader):
         self.supported_level = supported_level
         self.halted: str | None = None
         """Why no further entry is applied; None in normal operation."""
+        self.max_budget = 0
+        """The largest budget that this node's memory allows; 0 if that is unknown."""
+        self.is_unloaded = False
+        """Whether it has no jobs only because it waits for a snapshot; see `unload`."""
+        self.unloads = 0
 
     def apply(self, index: int, entry: bytes) -> ApplyResult:
         """Apply the committed entry at `index`. Never raises.
@@ -608,7 +613,7 @@ class StateMachine(StateReader):
     def is_source_of(self, dump: writer.SnapshotWriter) -> bool:
         """Return whether a snapshot is still readable: no other state was loaded since it began."""
         # Backups and digests yield between chunks, and the leader's snapshot may arrive meanwhile.
-        return dump.reads(self._store)
+        return dump.reads(self._store) and not self.is_unloaded
 
     def load(self, chunks: Iterable[bytes]) -> None:
         """Replace the state with a snapshot. On an error the state is unchanged.
@@ -626,6 +631,21 @@ class StateMachine(StateReader):
         """Start loading a snapshot incrementally. The current state stays in use meanwhile."""
         return loader.SnapshotLoader(SECTIONS, self._replace_store, self.supported_level)
 
+    def fits_beside(self, snapshot_bytes: int) -> bool:
+        """Return whether memory surely holds this state and that of a snapshot of this size.
+
+        It has room for two budgets. Packed bytes count half, so this state takes at most twice its
+        size, and the other at most a budget and as much as its file.
+        """
+        return not self.max_budget or 2 * self.memory.used + snapshot_bytes <= self.max_budget
+
+    def unload(self) -> Iterable[None]:
+        """Give up the state, to make room for a snapshot. Iterate over the result to free it."""
+        previous = self._replace_store(self._store.outline())
+        self.is_unloaded = True
+        self.unloads += 1
+        return loader.dismantle(previous)
+
     def _replace_store(self, store: Store) -> Store:
         """Switch to another store and return the previous one."""
         previous = self._store
@@ -634,6 +654,7 @@ class StateMachine(StateReader):
         if store.packed.lines:
             packing.follow_lookups(store)
         self.halted = None  # nothing remains of the state that may have diverged
+        self.is_unloaded = False
         return previous
 
     @property

@@ -265,6 +265,27 @@ class Store:
         self._next_token = 0
         self._next_occurrence = 0
 
+    def outline(self) -> Store:
+        """Return a store without jobs, for a node that has unloaded this one.
+
+        It has what the node needs for its status, its archive, and the API keys of requests.
+        """
+        outline = Store()
+        outline.settings = self.settings
+        outline.level = self.level
+        outline.applied_index = self.applied_index
+        outline.log_time_ms = self.log_time_ms
+        outline.counters = self.counters
+        outline.identities = self.identities
+        outline.memory.set_budget(self.memory.budget)
+        outline.cluster_paused_ms = self.cluster_paused_ms
+        outline.last_backup_ms = self.last_backup_ms
+        outline.compaction = self.compaction
+        outline.configured = self.configured
+        outline.erasures = self.erasures
+        outline.api_keys = self.api_keys
+        return outline
+
     def begin_entry(self, index: int, log_time_ms: int) -> None:
         """Start applying the entry at `index`. Log time never decreases here."""
         self.applied_index = index

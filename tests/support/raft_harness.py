@@ -126,6 +126,8 @@ class ListMachine:
         self.in_progress: Any = None
         self.loads = self.released = 0
         """Number of loads started, and of states released after a load."""
+        self.has_room_for_two = True
+        self.is_unloaded = False
 
     def apply(self, index: int, entry: bytes) -> Applied:
         self.calls.append(index)
@@ -153,6 +155,15 @@ class ListMachine:
             except msgspec.MsgspecError as error:
                 raise ValueError("not a dump") from error
         self.applied = loaded
+        self.is_unloaded = False
+
+    def fits_beside(self, snapshot_bytes: int) -> bool:
+        return self.has_room_for_two
+
+    def unload(self) -> list[None]:
+        self.applied = []
+        self.is_unloaded = True
+        return [None] * 3
 
     def loading(self) -> ListLoading:
         self.loads += 1

@@ -10,6 +10,7 @@ from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.raft.errors import NotCaughtUp, NotConfirmed
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.raft.observer import Applied, Observer
+from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.wire.query import Parameter, QueryString, number_parameter
 
 _MIN_INDEX = number_parameter(
@@ -32,10 +33,12 @@ class CatchUp(Observer):
     """Keeps a node that has just started from serving a state older than it has served before.
 
     It starts from its snapshot, and learns only from a leader how much of its log is committed.
+    A node that has unloaded its state starts over in the same way.
     """
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, state: StateMachine) -> None:
         self._replica = replica
+        self._state = state
         self._index: int | None = None
         """An index that covers everything committed before the start, once one is known."""
 
@@ -47,6 +50,8 @@ class CatchUp(Observer):
     async def wait(self) -> None:
         """Wait briefly unless the node has caught up. Raises Unavailable."""
         replica = self._replica
+        if self._state.is_unloaded:
+            self._index = None
         if self._index is not None and replica.applied_index >= self._index:
             return
         try:
@@ -73,6 +78,20 @@ async def wait_until_fresh(query: QueryString, replica: Replica) -> None:
     min_index = query.number(_MIN_INDEX)
     if strong or min_index > replica.applied_index:
         await replica.read(min_index, strong=strong)
+
+
+def refusing_after_unload(handler: Handler, state: StateMachine) -> Handler:
+    """Wrap a read's handler, which would find no jobs if the state were unloaded while it waits."""
+
+    async def handle(request: Request) -> HandlerResult | Response:
+        unloads = state.unloads
+        result = await respond(handler, request)
+        if state.unloads != unloads:
+            detail = "this node has begun to install a snapshot from the leader: retry"
+            raise Unavailable(detail, retry_after_ms=ELECTION_MS)
+        return result
+
+    return handle
 
 
 def confirming_not_found(handler: Handler, replica: Replica) -> Handler:

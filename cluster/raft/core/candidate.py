@@ -117,6 +117,8 @@ class Candidacy:
         # A joining disk may lack what its node has acknowledged, and a non-voter is in no quorum.
         if not engine.membership.may_lead:
             return
+        if engine.machine.is_unloaded:
+            return
         if engine.clock() < self._yields_until:
             return
         if not self._has_space_to_run():
@@ -240,6 +242,8 @@ class Candidacy:
                 # skips the pre-vote, which nodes that hear the leader refuse.
                 votes = self._engine.membership.may_lead and not self._engine.space.low
                 if not self._engine.clocks.fit:
+                    return
+                if self._engine.machine.is_unloaded:
                     return
                 if peer == self._engine.leader and votes:
                     self._campaign(transfer=True)

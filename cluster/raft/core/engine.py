@@ -404,6 +404,8 @@ class Engine(PySyncObjAdapter):
         """Apply committed entries, each exactly once, within the budget of one loop iteration."""
         if self._applying:
             return  # an observer proposed: the running loop applies that too
+        if self.machine.is_unloaded:
+            return  # the snapshot that is being loaded covers them
         self._applying = True
         self._held = False
         try:

@@ -10,6 +10,12 @@ below the commit index. An entry is acknowledged only after it has been synced.
 A reply echoes the leader's *round*, a counter by which the leader confirms for strong reads that it
 still leads. A *notice* is an append that only announces a commit, and needs no reply. A follower
 that is too far behind for the leader's log gets a snapshot, in chunks.
+
+If memory may not hold two states, the follower *unloads* its own once it has verified the whole
+file. That install can no longer be abandoned. Until it ends, the node accepts no entry or chunk,
+applies nothing, takes no snapshot and does not run for election. It could not win anyway, since it
+lacks a committed entry. Its files change only in the last step, so it votes by its log as before,
+and a crash or a halt brings back its own state.
 """
 
 import asyncio
@@ -131,7 +137,8 @@ class Follower:
         # Readiness and the metrics measure this node's lag by it. The commit index cannot show
         # that lag, because it never passes the entries that this log is known to share.
         engine.known_commit_index = max(engine.known_commit_index, message.commit_index)
-        if engine.space.full:
+        # An unloaded node is bound to install a snapshot, which would delete what it acknowledged.
+        if engine.space.full or engine.machine.is_unloaded:
             # Every log agrees at index 0, so this refusal only says that the node is alive. Silence
             # would make the leader step down if all its followers' disks were full.
             engine.send(peer, engine.membership.append_reply(False, 0, round_number=message.round))
@@ -228,6 +235,8 @@ class Follower:
     def _on_chunk(self, peer: str, message: SnapshotChunk) -> None:
         engine = self._engine
         engine.follow(peer)
+        if engine.machine.is_unloaded:
+            return  # nothing may cancel the installation; the leader polls until it has ended
         if engine.space.full:
             self._drop_incoming()
             return
@@ -306,15 +315,22 @@ class Follower:
                 snapshot = storage.snapshots.incoming_snapshot()
                 if snapshot.position != SnapshotPosition(message.index, message.last_term):
                     raise Corrupted(snapshot.path, f"it is for {snapshot.position}")
+                if not engine.machine.fits_beside(snapshot.size):
+                    for _ in snapshot.chunks():  # a damaged file must not cost the state
+                        await self._yield_to_loop()
+                    if not await self._is_still_needed(message):
+                        return
+                    _logger.info("node %s: unloads its state for the snapshot", engine.name)
+                    engine.snapshotter.abandon()
+                    for _ in engine.machine.unload():
+                        await self._yield_to_loop()
                 loading = engine.machine.loading()
                 for chunk in snapshot.chunks():
                     loading.add(chunk)
                     await self._yield_to_loop()
-                while engine.snapshotter.changing_files:  # a thread renames or deletes our files
-                    await engine.snapshotter.ended()
-                    engine.cancel_if_halted()
-                if self._already_has(message) or engine.leadership is not None:
-                    self._end_installation()  # the snapshot is no longer needed
+                if engine.machine.is_unloaded:
+                    await self._clear_mark_once_there_is_space()
+                if not await self._is_still_needed(message):
                     return
                 # The install deletes the journal segment by segment. With the high-water mark still
                 # set, a crash midway would look like lost entries, and the node would not start.
@@ -329,6 +345,10 @@ class Follower:
                 self._end_installation()
                 raise
             except (Corrupted, ValueError) as error:
+                if engine.machine.is_unloaded:
+                    raise Halted(
+                        f"the leader's snapshot cannot be loaded: {error}; restart this node"
+                    ) from error
                 _logger.error(
                     "node %s: rejected the snapshot from the leader: %s", engine.name, error
                 )
@@ -340,6 +360,28 @@ class Follower:
             self._answer(peer, message, message.size, installed=True)
         for _ in remains:  # each step frees a part of the previous state
             await self._yield_to_loop()
+
+    async def _is_still_needed(self, message: SnapshotChunk) -> bool:
+        """Wait until no thread renames or deletes our files. End the installation if it is moot."""
+        engine = self._engine
+        while engine.snapshotter.changing_files:
+            await engine.snapshotter.ended()
+            engine.cancel_if_halted()
+        if self._already_has(message) or engine.leadership is not None:
+            assert not engine.machine.is_unloaded, "its log has stood still"
+            self._end_installation()
+            return False
+        return True
+
+    async def _clear_mark_once_there_is_space(self) -> None:
+        """An unloaded node has no state to go back to, so it waits for a full disk."""
+        engine = self._engine
+        while True:
+            with engine.guard():
+                engine.storage.clear_mark()
+                return
+            await asyncio.sleep(engine.settings.disk_check_s)
+            engine.cancel_if_halted()
 
     async def _yield_to_loop(self) -> None:
         await asyncio.sleep(0)

@@ -108,6 +108,8 @@ class Snapshotter:
 
         With `again`, it is taken even if one exists, and then becomes the fallback of that one.
         """
+        if self._engine.machine.is_unloaded:
+            return  # it would be empty; the snapshot that is being installed covers the same
         known = self._engine.applied_index == self._engine.storage.position.index and not again
         if not known and self._task is None and self._engine.halted is None:
             self._run(self._take(*self._dump_now()))
@@ -133,7 +135,7 @@ class Snapshotter:
         engine = self._engine
         storage = self._engine.storage
         assert index <= engine.applied_index
-        if self._task is not None:
+        if self._task is not None or engine.machine.is_unloaded:
             return False
         if storage.compacted_index >= index:
             return True

@@ -107,7 +107,7 @@ def _begin_line(store: Store, executions: list[Execution]) -> Line | None:
 def add_line(store: Store, line: Line) -> None:
     """Add a new line, or one from a snapshot."""
     store.packed.add_line(line)
-    _charge(store, line, LINE_BYTES + line.size)
+    _charge(store, line, LINE_BYTES + line.counted_bytes())
 
 
 def follow_lookups(store: Store) -> None:
@@ -125,9 +125,9 @@ def _pack(store: Store, line: Line, execution: Execution) -> None:
     store.pending.discard(execution.due_ms, execution)
     store.refund(execution)
     store.jobs.remove(execution.job)
-    size = line.size
+    size = line.counted_bytes()
     store.packed.add(line, execution)
-    _charge(store, line, line.size - size)
+    _charge(store, line, line.counted_bytes() - size)
     detach(execution)
     stop_counting(store, execution.job)
 
@@ -212,7 +212,7 @@ def room_to_unpack(store: Store, line: Line) -> int:
     queue = line.model.queue
     growth = EXECUTION_BYTES + job_bytes(line.model)
     # Without packing, all of these would start, however long the earlier ones sleep or retry.
-    if line.count * growth <= budget.free_bytes(store, queue):
+    if line.count * growth + line.counted_bytes() <= budget.free_bytes(store, queue):
         return line.count
     size = growth + line.size // line.count
     # Each further job adds to the bytes that are out, and takes as much from what is left.

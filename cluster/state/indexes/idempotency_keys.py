@@ -28,6 +28,7 @@ from mypy_extensions import mypyc_attr
 from timeball.cluster.state.indexes import packed_keys
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.packed_keys import DIGEST_BYTES, PackedKey, PackedKeys
+from timeball.cluster.state.indexes.pages import counted
 from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.model.sizes import string_bytes
@@ -426,7 +427,7 @@ class IdempotencyKeys:
         """Add an owner of packed keys from a snapshot. Return False if it is invalid."""
         is_valid = self.packed.load_owner(number, queue, app, size)
         if is_valid:
-            self._count_packed(queue, size)
+            self._count_packed(queue, counted(size))
         return is_valid
 
     def _add_packed(self, key: PackedKey) -> None:

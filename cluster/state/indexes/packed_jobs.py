@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from timeball.cluster.state.indexes.pages import Pages
+from timeball.cluster.state.indexes.pages import Pages, counted
 from timeball.cluster.state.model.counts import remove_from
 from timeball.cluster.state.model.records import NO_EXECUTIONS, Execution, Job
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES, job_bytes
@@ -119,6 +119,9 @@ class Line:
         self.known_first_ms = -1
         """Caches `PackedJobs.first_due_ms`; -1 if that is unknown."""
 
+    def counted_bytes(self) -> int:
+        return counted(self.size)
+
 
 class PackedJob:
     """What a list needs of a job to tell whether it is worth a copy."""
@@ -195,15 +198,16 @@ class PackedJobs:
         self.changed[line] = None
 
     def take(self, job_id: int) -> tuple[Line, Execution, int] | None:
-        """Remove a job. Return its line, its execution, and the bytes that it took."""
+        """Remove a job. Return its line, its execution, and the bytes that it counted."""
         record = self.by_id.pop(_key(job_id))
         if record is None:
             return None
         head, tail = record
         found = PackedJob(head, self.lines)
         self.order.pop(_place(found.line, found.due_ms, job_id))
+        size = found.line.counted_bytes()
         self._count(found.line, tail, -1)
-        return found.line, _build(found, head, tail), _JOB_BYTES + len(tail)
+        return found.line, _build(found, head, tail), size - found.line.counted_bytes()
 
     def _count(self, line: Line, tail: bytes, one: int) -> None:
         self.count += one

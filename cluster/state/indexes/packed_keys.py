@@ -9,7 +9,7 @@ and its app are shared with other keys, as its *owner*.
 from typing import Final
 from zlib import crc32
 
-from timeball.cluster.state.indexes.pages import Pages
+from timeball.cluster.state.indexes.pages import Pages, counted
 
 DIGEST_BYTES: Final = 12
 _WIDTH: Final = 51
@@ -113,8 +113,8 @@ class PackedKeys:
 
     def add(self, key: PackedKey) -> int:
         """Add a key whose digest is absent."""
-        before = self.size
         owner = self._owners_by_name.get((key.queue, key.app))
+        before = 0 if owner is None else counted(owner.size)
         if owner is None:
             # Every node must choose the same number, whichever owners it has seen come and go.
             number = crc32(f"{key.queue} {key.app}".encode()) % _OWNERS
@@ -135,7 +135,7 @@ class PackedKeys:
         if key.is_listed_by_id():
             self.by_id.add(key.job.to_bytes(_ID_BYTES) + key.digest[:_HINT_BYTES])
         self._count(owner, key, 1)
-        return self.size - before
+        return counted(owner.size) - before
 
     def _decode(self, head: bytes) -> PackedKey:
         owner = self._owners[int.from_bytes(head[48:])]
@@ -154,17 +154,18 @@ class PackedKeys:
 
     def remove(self, key: PackedKey) -> int:
         """Remove a key that is there."""
-        before = self.size
         self.by_digest.pop(key.digest)
         if key.is_listed_by_id():
             self.by_id.pop(key.job.to_bytes(_ID_BYTES))
         owner = self._owners_by_name[key.queue, key.app]
+        before = counted(owner.size)
         self._count(owner, key, -1)
         if owner.size == _OWNER_BYTES:
             del self._owners[owner.number]
             del self._owners_by_name[key.queue, key.app]
             self.size -= _OWNER_BYTES
-        return self.size - before
+            return -before
+        return counted(owner.size) - before
 
     def _count(self, owner: _Owner, key: PackedKey, one: int) -> None:
         size = _KEY_BYTES + (_SCOPE_BYTES if key.is_listed_by_id() else 0)

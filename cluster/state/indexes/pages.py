@@ -24,6 +24,14 @@ _MAX_RECORDS: Final = 192
 _MIN_RECORDS: Final = 48
 
 
+def counted(size: int) -> int:
+    """Return what packed bytes count toward the memory budget.
+
+    A node has memory for two budgets, and never holds two states that would need more.
+    """
+    return size // 2
+
+
 class _Page:
     """Records in the order of their keys. It never changes. Without tails, `lengths` is empty."""
 

@@ -395,6 +395,12 @@ def dismantle(store: Store) -> Iterator[None]:
                 number += 1
                 if number % _DISMANTLED_AT_ONCE == 0:
                     yield
+    keys = store.keys.packed
+    for pages in (store.packed.by_id, store.packed.order, keys.by_digest, keys.by_id):
+        while len(pages.pages) > 1:
+            del pages.pages[max(1, len(pages.pages) - _DISMANTLED_AT_ONCE) :]
+            del pages.bounds[len(pages.pages) :]
+            yield
     yield from dismantle_workflows(store.workflows)
     yield
     while store.keys.windowed:

@@ -30,7 +30,8 @@ RECEIPTS = 12
 WORKFLOWS = 14
 STAGED_LETTER = 19
 PACKED_JOBS = 102
-"""A feature's section. The writer counts the jobs in it."""
+"""A feature's section. The writer counts the jobs in it. From here on, it does not read ahead of a
+repair of log time, so the records of a later section must be pages or copies."""
 
 # This is the highest number that MessagePack stores in one byte, which is all that a chunk's head
 # has for the kind.

@@ -212,6 +212,7 @@ class SnapshotWriter(ChangeListener):
         """Records of jobs that changed before they were read, by entry and id."""
         self._executions: dict[int, dict[int, bytes]] = {}
         """The same for executions of recurring jobs, by job and nominal time."""
+        self._is_at_pages = False
         self._chunks = self._records() if whole_records else self._stream()
         self._header = _encode(
             (
@@ -272,7 +273,11 @@ class SnapshotWriter(ChangeListener):
     def read_ahead(self) -> None:
         """Encode the rest now, in older snapshots too, before a change to every record."""
         # A time repair needs this: it changes records without notifying the listeners.
-        self._chunks = _each(list(self._chunks))
+        ahead: list[bytes] = []
+        # Pages follow their own changes, and memory has no room for a copy of them.
+        while not self._is_at_pages and (chunk := next(self._chunks, None)) is not None:
+            ahead.append(chunk)
+        self._chunks = _each(ahead, self._chunks)
         if self.older is not None:
             self.older.read_ahead()
 
@@ -365,7 +370,9 @@ class SnapshotWriter(ChangeListener):
         for shard in self._shards:
             for entry in self._store.jobs.entries_of(shard):
                 yield from self._created_by(entry)
-        yield from _encoded(self._after_jobs)
+        for kind, record in _encoded(self._after_jobs):
+            self._is_at_pages = kind >= sections.PACKED_JOBS
+            yield kind, record
 
     def _created_by(self, entry: int) -> Iterator[tuple[int, bytes]]:
         """The jobs that one entry created, each followed by the executions of its timetable."""
@@ -403,8 +410,9 @@ class SnapshotWriter(ChangeListener):
         del self._executions[job_id]
 
 
-def _each(chunks: list[bytes]) -> Generator[bytes]:
+def _each(chunks: list[bytes], rest: Generator[bytes]) -> Generator[bytes]:
     yield from chunks
+    yield from rest
 
 
 def _merged(numbers: list[int], kept: Mapping[int, bytes]) -> list[int]:

@@ -157,7 +157,7 @@ SNAPSHOTS = (
     Mutant(
         "log-overtakes-a-snapshot-and-is-undone",
         "A snapshot does not undo entries that were applied while it was loading (F11).",
-        f"{FOLLOWING}::Follower._install",
+        f"{FOLLOWING}::Follower._is_still_needed",
         "if self._already_has(message) or engine.leadership is not None:",
         "if False:",
         ["test_snapshot_is_not_installed_if_the_log_overtakes_it_while_it_loads"],

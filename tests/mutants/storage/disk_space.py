@@ -93,8 +93,8 @@ RULES = (
         "full-follower-acknowledges",
         "A follower with a full disk accepts and acknowledges no entries.",
         f"{FOLLOWING}::Follower._on_append",
-        "if engine.space.full:",
-        "if False:",
+        "if engine.space.full or",
+        "if",
         ["test_follower_with_a_full_disk_acknowledges_nothing_but_still_replies"],
     ),
     Mutant(

@@ -39,6 +39,7 @@ from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
 EPOCH_MS = 1_800_000_000_000
 SUPERVISOR_S = 0.5
+UNLOADED_STEP_S = 0.03
 SIGN_ON = SingleSignOn(
     issuer="https://id.example.com",
     audience="timeball",
@@ -89,7 +90,21 @@ class SimNode(Node):
 
     async def start(self) -> None:
         await self.group.start()
+        if self.group.state.max_budget:
+            self._load_slowly()
         self._checking = asyncio.create_task(self.check_health())
+
+    def _load_slowly(self) -> None:
+        """Loading takes no simulated time, so no fault or request would meet an unloaded node."""
+        follower = self.group.consensus._engine._follower
+        yield_to_loop = follower._yield_to_loop
+
+        async def slowly() -> None:
+            if self.group.state.is_unloaded:
+                await asyncio.sleep(UNLOADED_STEP_S)
+            await yield_to_loop()
+
+        follower._yield_to_loop = slowly
 
 
 class Place:
@@ -117,6 +132,8 @@ class Place:
         self.election_timeouts_ms: tuple[int, ...] = ()
         """Each of its nodes draws one, if there are any."""
         self.dispatch = DISPATCH
+        self.unloads = False
+        """Whether its nodes give up their state before they load a snapshot."""
         self.process: Process
         self.node: SimNode | None = None
         self.up = False
@@ -184,6 +201,7 @@ class Place:
             archive=None if buffer_bytes is None else Location(link),
             memory=UNLIMITED._replace(archive_feed=buffer_bytes or UNLIMITED.archive_feed),
         )
+        node.group.state.max_budget = int(self.unloads)
         for observer in (*self._witnesses(self), _Supervisor(self, process)):
             node.group.consensus.add_observer(observer)
         self.node = node

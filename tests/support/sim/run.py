@@ -242,6 +242,7 @@ class Simulation:
                 # Its backlogs are small and its delays short, so even due jobs are packed.
                 packing = msgspec.structs.replace(FORCED, window=16, far_ms=-(10**9), ahead_ms=200)
                 place.dispatch = msgspec.structs.replace(place.dispatch, packing=packing)
+                place.unloads = (plan.seed + len(places)) % 4 > 0
             place.skew_ms, place.in_service = skew_ms, name in first
             if plan.has(UPGRADE) and name in first:
                 place.level = SERVED_LEVEL

@@ -275,9 +275,12 @@ class _Reader:
         try:
             if self._call.principal is not None:
                 self._call.principal.revalidate()
-            return await self._find()
+            found = await self._find()
         except TimeballError as error:
             raise StreamBroken from error
+        if self._call.services.state.is_unloaded:  # the archive may have an earlier end of it
+            raise StreamBroken
+        return found
 
     def _discard(self, stream: Stream) -> bytes:
         """Return the frame that takes back the client's items that are gone, if any are."""

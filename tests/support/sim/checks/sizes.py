@@ -59,7 +59,7 @@ def sizes_add_up(machine: StateMachine) -> bool:
                 unfinished[job.queue] += size
                 kinds[kind_of(job)] = job
     for line in store.packed.lines.values():
-        unfinished[line.model.queue] += LINE_BYTES + line.size
+        unfinished[line.model.queue] += LINE_BYTES + line.size // 2
     if any(store.jobs.get_object(one.id) for one in store.packed.newest_first(None)):
         return False
     keys: Counter[str] = Counter()

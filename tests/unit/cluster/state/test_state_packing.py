@@ -59,6 +59,29 @@ def test_a_packed_job_is_no_object_and_counts_as_a_tenth_of_one(log):
     check_sizes(machine)
 
 
+def test_packed_bytes_count_half_but_take_their_whole_room_beside_a_snapshot(log):
+    machine = log.machine
+    packed(log, 3_000, payload=bytes(1_000))
+    size = sum(map(len, machine.dump()))
+    assert 0.5 < machine.memory.used / size < 0.55
+    machine.max_budget = size + 1_000
+    assert not machine.fits_beside(1_000)
+    machine.max_budget = 2 * size
+    assert machine.fits_beside(1_000)
+    assert not machine.fits_beside(size)
+
+
+def test_a_repair_of_log_time_does_not_copy_the_pages_for_a_snapshot_in_progress(log):
+    packed(log, 3_000, payload=bytes(1_000))
+    log.create()
+    expected = list(log.machine.dump())
+    dump = log.machine.dump()
+    log.now_ms -= DAY_MS
+    log.apply(op.RewindLogTime(log.now_ms))
+    assert log.machine.packed.by_id.readers
+    assert list(dump) == expected
+
+
 def test_reading_a_packed_job_returns_a_copy_without_a_cycle_and_changes_nothing(log):
     ((job_id, nominal_ms),) = packed(log, 1, payload=b"\x07")
     digest = log.machine.digest()
