@@ -8,11 +8,11 @@ import click
 import msgspec
 
 from timeball.bench.harness.console import keep_option
+from timeball.bench.harness.refusals import BenchCluster
 from timeball.bench.harness.runner import STEP_LIMIT_S, Runner, run_trial, violated
 from timeball.client import Client, NewJob, Success
 from timeball.client.cli.options import option
 from timeball.client.messages import MAX_BATCH, After
-from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.dev.timeouts import waiting_for
 
 RUNAWAY = "runaway"
@@ -76,7 +76,7 @@ class Trial:
     def __init__(self, jobs: int, runner: Runner) -> None:
         self._report = Report(jobs)
         self._progress = runner.show
-        self._cluster = LocalCluster.in_directory(runner.directory)
+        self._cluster = BenchCluster.in_directory(runner.directory)
         self._lags_ms: list[int] = []
         self._cancelling = True
 

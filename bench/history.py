@@ -20,11 +20,11 @@ from timeball.bench.harness.numbered_jobs import (
     result_of,
 )
 from timeball.bench.harness.probes import take_snapshot
+from timeball.bench.harness.refusals import BenchCluster
 from timeball.bench.harness.runner import STEP_LIMIT_S, Runner, run_trial, violated
 from timeball.client import Client
 from timeball.client.cli.options import option
 from timeball.client.messages import MAX_BATCH, Failure, Success
-from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.dev.timeouts import in_time, waiting_for
 
 MAX_BACKLOG = 20_000
@@ -73,7 +73,7 @@ class Trial:
         # Memory keeps only a part of the jobs and dead letters, so the check needs the archive.
         kept = min(_IN_MEMORY, jobs // 10)
         limits = {"keep_finished": kept, "keep_dead": min(kept, dead_among(jobs) // 2)}
-        self._cluster = LocalCluster.in_directory(runner.directory, limits=limits)
+        self._cluster = BenchCluster.in_directory(runner.directory, limits=limits)
 
     async def run(self) -> Report:
         """Raises TimeoutError if a step takes longer than `STEP_LIMIT_S`."""

@@ -37,6 +37,7 @@ from timeball.bench.harness.console import keep_option
 from timeball.bench.harness.polling import IDLE_POLL_S, PAGE_SIZE, Nodes
 from timeball.bench.harness.probes import begin_snapshot
 from timeball.bench.harness.recording_client import APPLICATION_DEFAULTS, RecordingClient
+from timeball.bench.harness.refusals import BenchCluster
 from timeball.bench.harness.runner import Runner, run_trial
 from timeball.bench.harness.worker_process import WorkerProcess, WorkerSetup
 from timeball.bench.verify.checkers import check
@@ -52,7 +53,7 @@ from timeball.client import Client, Cron, Every, ExecutionContext, Worker, task
 from timeball.client.cli.options import option
 from timeball.client.errors import TimeballError
 from timeball.client.messages import FoundExecution, NewJob, NewStep
-from timeball.cluster.dev.local_cluster import LOOPBACK, LocalCluster, free_ports
+from timeball.cluster.dev.local_cluster import LOOPBACK, free_ports
 from timeball.cluster.dev.timeouts import in_time
 
 CHANGES = ("+b", "+c", "+d", "+e", "-a", "+f", "-b", "-c")
@@ -146,7 +147,7 @@ class Trial:
         self._show = runner.show
         self._report = Report(kept_in_memory=min(_IN_MEMORY, int(rate * pause_s)))
         limits = {"keep_finished": self._report.kept_in_memory}
-        self._cluster = LocalCluster.in_directory(
+        self._cluster = BenchCluster.in_directory(
             runner.directory, names=["a"], secure=True, limits=limits
         )
         first = self._cluster.settings.node("a")

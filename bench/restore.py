@@ -8,6 +8,7 @@ from contextlib import contextmanager
 import click
 import msgspec
 
+from timeball.bench.harness.refusals import BenchCluster
 from timeball.bench.harness.runner import STEP_LIMIT_S, Runner, run_timeball, run_trial, violated
 from timeball.client import Client
 from timeball.client.cli.options import option
@@ -65,14 +66,14 @@ class Trial:
         """Raises TimeoutError if a step takes longer than `STEP_LIMIT_S`."""
         limits = {"max_pending": self._report.pending_jobs + 1_000_000}
         async with (
-            LocalCluster.in_directory(self._directory / "old", limits=limits) as old,
+            BenchCluster.in_directory(self._directory / "old", limits=limits) as old,
             Client(old.urls, timeout_ms=120_000, attempt_timeout_ms=60_000) as client,
         ):
             with self._step("create", "Creating jobs on three nodes"):
                 await in_time("the jobs to be created", self._fill(client), STEP_LIMIT_S)
             with self._step("backup", "Backing up the leader under load"):
                 await self._back_up(old.url(await old.leader()), client)
-        new = LocalCluster.in_directory(self._directory / "new", names=NEW_NODES, limits=limits)
+        new = BenchCluster.in_directory(self._directory / "new", names=NEW_NODES, limits=limits)
         with self._step("restore", "Restoring five nodes"):
             # Restored nodes form a cluster only if they all come from the same backup.
             command = ("restore", self._file, "--config", new.config, "--node")

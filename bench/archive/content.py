@@ -19,6 +19,7 @@ import msgspec
 
 from timeball.bench.archive.searches import one_time_job, succeeded
 from timeball.bench.harness.console import Show, WorkloadFailed
+from timeball.bench.harness.refusals import BenchCluster
 from timeball.bench.load.results import Figures
 from timeball.cluster.archive import commands, rows
 from timeball.cluster.archive.capture import Capture
@@ -26,7 +27,6 @@ from timeball.cluster.archive.interface import DIRECTORY
 from timeball.cluster.archive.packing import Templates
 from timeball.cluster.archive.storage import contents, database
 from timeball.cluster.archive.storage.engine import StorageEngine
-from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.search.hashing import Entries
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.memory import MemoryAccount
@@ -136,7 +136,7 @@ class _Sample:
     def __init__(self, directory: Path, size: int) -> None:
         directory.mkdir()
         self.size = size
-        self.cluster = LocalCluster.in_directory(directory, cluster="bench", names=("a",))
+        self.cluster = BenchCluster.in_directory(directory, cluster="bench", names=("a",))
         self._now_ms = time.time_ns() // 1_000_000
         _archive(self.cluster.settings.data_dir("a") / DIRECTORY, writes(size, self._now_ms))
         self._pending: list[str] = []

@@ -13,13 +13,14 @@ from pathlib import Path
 
 from timeball.bench.chaos.haproxy import HaProxy
 from timeball.bench.chaos.proxy import Links
-from timeball.cluster.dev.local_cluster import LOOPBACK, LocalCluster, free_ports
+from timeball.bench.harness.refusals import BenchCluster
+from timeball.cluster.dev.local_cluster import LOOPBACK, free_ports
 
 CLIENTS = "clients"
 """The name that represents all clients and workers in proxy rules."""
 
 
-class ProxiedCluster(LocalCluster):
+class ProxiedCluster(BenchCluster):
     """Nodes as processes, with `links` between them that can be broken."""
 
     def __init__(self, config: Path) -> None:

@@ -13,6 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 TICKS_S = os.sysconf("SC_CLK_TCK")
 COMMIT = "timeball_commit_seconds"
+REFUSALS = "timeball_overload_refusals_total"
 JOURNAL_SYNC = "timeball_journal_sync_seconds"
 WHEEL_LAG = "timeball_wheel_lag_seconds"
 LOOP_STALL = "timeball_loop_stall_seconds"

@@ -15,6 +15,7 @@ import msgspec
 from timeball.bench.harness.console import Show, WorkloadFailed, report_and_exit, run_in_directory
 from timeball.bench.harness.polling import ANSWER_MS, Nodes
 from timeball.bench.harness.recording_client import RecordingClient
+from timeball.bench.harness.refusals import BenchCluster
 from timeball.bench.harness.worker_process import Work, WorkerPool, WorkerSetup
 from timeball.bench.verify.history import HISTORY_SUFFIX, Recorder
 from timeball.client import Client
@@ -50,7 +51,7 @@ class Runner(AsyncExitStack):
     async def cluster(self, **options: Any) -> LocalCluster:
         """Start a cluster, by default of three nodes; see `write_config` for the options."""
         self.show("Starting the nodes")
-        return await self.enter_async_context(LocalCluster.in_directory(self.directory, **options))
+        return await self.enter_async_context(BenchCluster.in_directory(self.directory, **options))
 
     async def client(self, urls: Sequence[str], **options: Any) -> Client:
         return await self.enter_async_context(Client(urls, **options))
@@ -101,7 +102,7 @@ async def temporary_cluster(
 ) -> AsyncIterator[LocalCluster]:
     """Run three nodes in a directory that is deleted afterwards."""
     with tempfile.TemporaryDirectory(prefix="timeball-bench-") as directory:
-        cluster = LocalCluster.in_directory(Path(directory), **options)
+        cluster = BenchCluster.in_directory(Path(directory), **options)
         cluster.launcher = launcher
         async with cluster:
             yield cluster

@@ -13,6 +13,7 @@ from timeball.bench.harness.probes import (
     COMMIT,
     LONGEST_STALL,
     LOOP_STALL,
+    REFUSALS,
     SNAPSHOT_S,
     SNAPSHOTS,
     WHEEL_LAG,
@@ -154,6 +155,10 @@ def node_figures(observed: Observed) -> Figures:
             "max": wheel.bound_ms(100),
         },
         "commit_ms": {"p50": commit.interpolated_ms(50), "p99": commit.interpolated_ms(99)},
+        "overload_refusals": sum(
+            int(last.get(REFUSALS, 0) - first.get(REFUSALS, 0))
+            for first, last in sampled_twice(observed).values()
+        ),
         "loop_stall_ms": stall_figures(observed),
         "snapshots": snapshot_figures(observed),
     }

@@ -46,6 +46,10 @@ class DrainRate:
             and now - self._measured_at < self._valid_for_s
         )
 
+    def wait_s(self, waiting_slots: int) -> float:
+        """Return how long this backlog takes by the latest estimate."""
+        return waiting_slots / self.slots_per_s if self.slots_per_s else float("inf")
+
     def entry_applied(self, slots: int, backlogged: bool, share: float, now: float) -> None:
         """Record an applied entry.
 

@@ -60,8 +60,10 @@ class LevelTooLow(ConsensusError):
 class Overloaded(ConsensusError):
     """The proposal queue is full, or drains too slowly for new work; nothing was proposed."""
 
-    def __init__(self) -> None:
+    def __init__(self, retry_after_ms: int = 0) -> None:
         super().__init__("the leader is overloaded: too many writes are waiting; retry later")
+        self.retry_after_ms = retry_after_ms
+        """When new work may be accepted again; 0 if that is not known."""
 
 
 class Expired(ConsensusError):

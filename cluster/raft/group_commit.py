@@ -62,6 +62,9 @@ Sources get the remainder, and each of the three may use what the others leave.
 _FEW_OPERATIONS = 2
 """With at most this many proposals queued, the node counts as nearly idle; see `announce`."""
 
+_MIN_RETRY_MS = 10
+"""About one entry of a busy leader. An earlier retry would meet the same backlog."""
+
 _FAULT_PAUSE_S = 0.05
 _CLOCK_PAUSE_S = 0.005
 
@@ -180,22 +183,38 @@ class GroupCommit(Observer):
     @property
     def congested(self) -> bool:
         """Whether to reject new work: the wait is too long, or the queues are half full."""
+        return self._excess_wait_s() > 0
+
+    @property
+    def retry_after_ms(self) -> int:
+        """When the congestion may be over; 0 if there is none.
+
+        Only the excess over `max_wait_s` has to drain. The estimate may come from a short stall,
+        so no caller is asked to wait longer than that. Repeated refusals make a client back off.
+        """
+        excess_s = self._excess_wait_s()
+        if excess_s <= 0:
+            return 0
+        return max(round(1_000 * min(excess_s, self._settings.max_wait_s)), _MIN_RETRY_MS)
+
+    def _excess_wait_s(self) -> float:
+        """Return by how much the measured or the predicted wait exceeds `max_wait_s`."""
         settings = self._settings
         # Half, because the rest must stay free for the claims and reports that end the congestion.
         if (
             2 * self.pending > settings.max_pending
             or 2 * self._pending_bytes > settings.max_pending_bytes
         ):
-            return True
+            return settings.max_wait_s
         now = self._clock()
-        waiting = self._new_work.slots + self._in_flight_slots
-        if self._drain_rate.too_slow_for(waiting, now):
-            return True
         oldest = min(self._new_work.oldest, self._in_progress_work.oldest)
         if self._in_flight:
             oldest = min(oldest, self._in_flight[0].oldest)
-        submitted_at = oldest - settings.deadline_s  # a proposal records only its deadline
-        return submitted_at < now - settings.max_wait_s
+        wait_s = now - (oldest - settings.deadline_s)  # a proposal records only its deadline
+        waiting = self._new_work.slots + self._in_flight_slots
+        if self._drain_rate.too_slow_for(waiting, now):
+            wait_s = max(wait_s, self._drain_rate.wait_s(waiting))
+        return wait_s - settings.max_wait_s
 
     @property
     def _pending_bytes(self) -> int:

@@ -125,6 +125,8 @@ class Services:
     """Renders the node's metrics in the Prometheus text format."""
     openapi_document: Callable[[], bytes]
     """Built before the node serves, because building it would stall the event loop."""
+    refuse: Callable[[], Overloaded] = Overloaded
+    """Counts a refusal of new jobs, and returns its error."""
     wall_clock_us: Callable[[], int] = lambda: 0
     """The unguarded wall clock in microseconds, or 0; see `fraction_us`."""
     ask_node: Callable[[str, Request], Awaitable[Response]] | None = None
@@ -250,7 +252,7 @@ class Services:
         Claims and reports never call it, because they are what relieves the congestion.
         """
         if self.congested():
-            raise Overloaded
+            raise self.refuse()
 
     async def admit_batch(self) -> None:
         """Take one of `batch_slots`, which the caller releases. Raises Overloaded.
@@ -265,7 +267,7 @@ class Services:
         # Congestion may have begun during the wait, and a long wait is a sign of overload itself.
         if self.congested() or clock() - arrived_s > MAX_SLOT_WAIT_S:
             self.batch_slots.release()
-            raise Overloaded
+            raise self.refuse()
 
     def require_queue(self, queue: str, prefix: str = "") -> None:
         """Check that the cluster serves `queue`. Errors name the field `{prefix}queue`.

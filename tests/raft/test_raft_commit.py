@@ -550,6 +550,26 @@ async def test_group_commit_is_congested_while_its_oldest_proposal_waits_too_lon
     assert not bench.commit.congested, "an idle node is not"
 
 
+@pytest.mark.parametrize(
+    ("waited_s", "retry_after_ms"), [(0.4, 0), (0.501, 10), (0.62, 120), (3, 500)]
+)
+@virtual
+async def test_refusal_asks_for_the_excess_of_the_oldest_wait(waited_s, retry_after_ms):
+    bench = Bench(max_wait_s=0.5)
+    bench.commit.propose("first")
+    bench.stall_s = waited_s
+    assert bench.commit.retry_after_ms == retry_after_ms
+
+
+@pytest.mark.parametrize(("backlog", "retry_after_ms"), [(40, 0), (55, 50), (80, 300), (900, 500)])
+@virtual
+async def test_refusal_asks_for_the_time_in_which_the_excess_drains(backlog, retry_after_ms):
+    bench = await bench_with_known_drain_rate()  # of 100 a second
+    for _ in range(backlog):
+        bench.commit.propose("create", is_new_work=True)
+    assert bench.commit.retry_after_ms == retry_after_ms
+
+
 @virtual
 async def test_long_wait_in_the_proposal_queue_alone_signals_congestion():
     bench = Bench(max_wait_s=0.5)

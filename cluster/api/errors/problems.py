@@ -23,7 +23,7 @@ from timeball.cluster.runtime.advice import advice
 _log = logging.getLogger(__name__)
 
 RETRY_MS = 500
-"""The retry delay that is suggested while a backlog drains."""
+"""The retry delay that is suggested while a backlog of unknown length drains."""
 ELECTION_MS = 200
 """The retry delay during a change of leader, which takes a few hundred milliseconds. It is short
 because a retry is cheap, and any time spent waiting after the election is wasted.
@@ -63,7 +63,9 @@ def as_timeball_error(error: Exception, *, leader_url: str = "") -> TimeballErro
             return Unavailable(str(error), retry_after_ms=RETRY_MS)
         case consensus.LevelTooLow() | consensus.ChangeRefused():
             return Conflict(str(error))
-        case consensus.Overloaded() | consensus.Expired() | consensus.TooManyReads():
+        case consensus.Overloaded():
+            return Overloaded(str(error), retry_after_ms=error.retry_after_ms or RETRY_MS)
+        case consensus.Expired() | consensus.TooManyReads():
             return Overloaded(str(error), retry_after_ms=RETRY_MS)
         case consensus.DiskFull():
             return StorageFull(str(error), retry_after_ms=STORAGE_RETRY_MS)

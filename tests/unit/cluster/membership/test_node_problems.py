@@ -158,7 +158,9 @@ async def test_interpreted_leader_that_keeps_refusing_jobs_is_reported(growing, 
         # Twice a period, since a refusal at the very end of one may count for either side.
         for _ in range(12):
             with monkeypatch.context() as patch:
-                patch.setattr(leader.group, "commit", SimpleNamespace(congested=True))
+                patch.setattr(
+                    leader.group, "commit", SimpleNamespace(congested=True, retry_after_ms=40)
+                )
                 with pytest.raises(Overloaded):
                     leader.group.services.require_capacity()
             await asyncio.sleep(0.5)
