@@ -128,7 +128,8 @@ class Nodes:
 
     Writes go to `leader` first, which saves the forwarding hop. A follower notices a silent leader
     within an election timeout, a client only when its attempt times out. So long polls stay with
-    `preferred`, and a worker's other requests give the leader only `silence_ms` to respond.
+    `preferred`. A worker's other requests, and the short first poll of a wait for a result, give
+    the leader only `silence_ms` to respond.
     """
 
     def __init__(self, urls: Sequence[str]) -> None:
