@@ -47,6 +47,8 @@ class Outage:
         self._untried = set(nodes.urls)
         self._is_silent = True
         self._lacks_route = False
+        self.slow_url = ""
+        """The latest node at which an attempt has timed out. It may only be busy with the call."""
 
     def record(self, url: str, failure: FailureKind) -> None:
         """Record a failed attempt."""
@@ -54,15 +56,24 @@ class Outage:
         # Any other failure has a cause of its own, for which this advice would be wrong.
         self._is_silent &= failure in _SILENT
         self._lacks_route |= failure is FailureKind.NO_ROUTE
+        if failure is FailureKind.TIMED_OUT:
+            self.slow_url = url
 
-    def before(self, following: NextAttempt, now_ms: int) -> None:
-        """Log the outage, unless the call is young, or about to raise, or another call has."""
-        is_due = now_ms + following.pause_ms >= max(self._notice_ms, self._nodes.next_notice_ms)
-        left_ms = self._deadline_ms - now_ms
-        if is_due and left_ms > _NOTICE_AFTER_MS and (advice := self._advice()):
-            # All calls of a client share `Nodes`, so many waiting calls log one line.
-            self._nodes.next_notice_ms = now_ms + _NOTICE_INTERVAL_MS
-            log.warning("%s. Retrying for up to %.0f s", advice, left_ms / 1_000)
+    def record_health(self) -> None:
+        """Record that a node has responded to a health check."""
+        self._was_connected = True
+
+    def is_due(self, following: NextAttempt, now_ms: int) -> bool:
+        """Whether to log: not if the call is young, or about to raise, or another call has."""
+        is_time = now_ms + following.pause_ms >= max(self._notice_ms, self._nodes.next_notice_ms)
+        return is_time and self._deadline_ms - now_ms > _NOTICE_AFTER_MS and bool(self._advice())
+
+    def log(self, now_ms: int) -> None:
+        """Log the outage."""
+        # All calls of a client share `Nodes`, so many waiting calls log one line.
+        self._nodes.next_notice_ms = now_ms + _NOTICE_INTERVAL_MS
+        left_s = (self._deadline_ms - now_ms) / 1_000
+        log.warning("%s. Retrying for up to %.0f s", self._advice(), left_s)
 
     def explained(self, error: errors.TimeballError) -> errors.TimeballError:
         """Add the remedy to the last attempt's error, if the client has never reached a node."""
