@@ -23,7 +23,7 @@ def remember(keys: IdempotencyKeys, original: tuple[int, int], continuation: Exe
         nominal_ms=continuation.nominal_ms,
         window_ms=_WINDOW_MS,
     )
-    keys.add(key)
+    keys.replace(key)
 
 
 def continuation_of(keys: IdempotencyKeys, now_ms: int, original: tuple[int, int]) -> int:

@@ -265,6 +265,12 @@ class IdempotencyKeys:
         self.windowed += 1
         self._count(record, 1)
 
+    def replace(self, record: IdempotencyKey) -> None:
+        """Like `add`, for a name that may be held. Its earlier key must never count again."""
+        if self.packed.size:
+            self._remove_packed(self.packed.get(_digest(record.name)))
+        self.add(record)
+
     def _count(self, record: IdempotencyKey, one: int) -> None:
         size = one * (key_bytes(record.name) + _owner_bytes(record))
         self.size += size
