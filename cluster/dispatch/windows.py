@@ -3,6 +3,9 @@
 A line's *window* is its jobs that were unpacked, are due soon, and have not been leased. The
 scheduler treats them like any others. Claims take a line's jobs by due time and id, so priorities
 and turns are exact while each window has more jobs than claims take during one commit.
+
+A line without room is *stalled*: its started jobs may wait for a message from a packed one. So a
+few more are let through whenever the stall has doubled in length, as in `last_resort`.
 """
 
 # Compiled with mypyc.
@@ -20,6 +23,8 @@ from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.schema.operations import UnpackJobs
 
 _STEPS_IN_FLIGHT: Final = 4
+_STALL_MS: Final = 5_000
+_LET_THROUGH: Final = 4
 
 
 class _Window:
@@ -30,6 +35,23 @@ class _Window:
         """No job in it is due later."""
         self.asked = 0
         """How many more are on their way."""
+        self.stalled_ms: int | None = None
+        """Since when it has been empty for lack of room, on the monotonic clock."""
+        self.let_through: set[int] = set()
+        """The ids of the jobs that were unpacked since then."""
+
+    def to_let_through(self, out: dict[int, Line], monotonic_ms: int) -> int:
+        """Return how many may go beyond the line's room. One that ends passes its place on."""
+        if self.jobs:
+            return 0  # these wait for something else
+        since_ms = self.stalled_ms
+        if since_ms is None:
+            self.stalled_ms = monotonic_ms
+            self.let_through.clear()
+            return 0
+        self.let_through = {job_id for job_id in self.let_through if job_id in out}
+        doublings = ((monotonic_ms - since_ms) // _STALL_MS).bit_length()
+        return _LET_THROUGH * doublings - len(self.let_through)
 
     def count_by(self, due_ms: int) -> int:
         """An edit can put a packed job ahead of those in the window, which then do not count."""
@@ -117,6 +139,8 @@ class Windows:
             window.jobs[execution] = None
             window.latest_ms = max(window.latest_ms, execution.due_ms)
             self._members[execution] = window
+            if window.stalled_ms is not None:
+                window.let_through.add(job.id)
 
     def _window_of(self, line: Line) -> _Window:
         window = self._windows.get(line)
@@ -164,7 +188,14 @@ class Windows:
         missing = self._target - window.count_by(first_ms) - window.asked
         if missing < max(min(self._settings.step, self._target // 4), 1):
             return False
-        count = min(missing, self._settings.step, self._state.room_to_unpack(line) - window.asked)
+        room = self._state.room_to_unpack(line)
+        is_stalled = not room
+        if is_stalled:
+            wanted = window.to_let_through(packed.out, self._context.timers.monotonic_ms())
+            room = min(wanted, self._state.room_to_unpack(line, is_stalled=True))
+        else:
+            window.stalled_ms = None
+        count = min(missing, self._settings.step, room - window.asked)
         until_ms = now_ms + self._settings.ahead_ms
         if count > 0:
             count = len(packed.first(line, until_ms, window.asked + count)) - window.asked
@@ -173,7 +204,7 @@ class Windows:
         window.asked += count
         self._asked += count
         result = self._context.commit.propose(
-            UnpackJobs(line.number, until_ms, count), weight=count
+            UnpackJobs(line.number, until_ms, count, is_stalled), weight=count
         )
         result.add_done_callback(partial(self._on_result, window, count))
         return True

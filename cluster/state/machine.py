@@ -527,8 +527,8 @@ class StateMachine(StateReader):
     def may_pack(self, execution: Execution) -> bool:
         return packing.may_pack(self._store, execution)
 
-    def room_to_unpack(self, line: Line) -> int:
-        return packing.room_to_unpack(self._store, line)
+    def room_to_unpack(self, line: Line, is_stalled: bool = False) -> int:
+        return packing.room_to_unpack(self._store, line, is_stalled)
 
     def ended_keys(self, start: bytes, limit: int, now_ms: int) -> tuple[list[bytes], bytes]:
         """Return those of `limit` packed keys that a sweep would remove, and the next `start`."""

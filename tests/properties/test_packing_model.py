@@ -27,7 +27,12 @@ from timeball.cluster.state.schema.definitions import (
     RetryPolicy,
     Timetable,
 )
-from timeball.cluster.state.schema.durable import Awaited, CheckpointKind, CheckpointWrite
+from timeball.cluster.state.schema.durable import (
+    Awaited,
+    CheckpointKind,
+    CheckpointWrite,
+    Suspension,
+)
 from timeball.cluster.state.schema.erasures import ErasedItem
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.named_limits import LimitUse
@@ -50,12 +55,16 @@ NOTHING = op.CancelJobs([])
 
 
 class Pair:
-    """Two states with the same log, except that one gets `NOTHING` in place of packing."""
+    """Two states with the same log, except that one gets `NOTHING` in place of packing.
+
+    A third follows the one that packs, but starts again from a snapshot now and then.
+    """
 
     def __init__(self, seed):
         self.rng = random.Random(seed)
         self.packs = StateMachine()
         self.plain = StateMachine()
+        self.restarts = StateMachine()
         self.now_ms = EPOCH_MS
         self.ids = []
         self.leases = []
@@ -80,7 +89,10 @@ class Pair:
 
     def write(self, mixed):
         index = self.plain.applied_index + 1
-        one = self.packs.apply(index, op.encode_entry(self.now_ms, [x for x, _ in mixed]))
+        entry = op.encode_entry(self.now_ms, [x for x, _ in mixed])
+        one = self.packs.apply(index, entry)
+        again = self.restarts.apply(index, entry)
+        assert list(map(shown, again.results)) == list(map(shown, one.results))
         other = self.plain.apply(index, op.encode_entry(self.now_ms, [x for _, x in mixed]))
         assert (one.halt, other.halt) == (None, None)
         assert one.events.pack() == other.events.pack()
@@ -140,7 +152,7 @@ class Pair:
     def step(self):
         rng = self.rng
         self.now_ms += rng.choice([0, 5, 3_000, 20_000])
-        match rng.randrange(13):
+        match rng.randrange(14):
             case 0 | 1 if len(self.ids) < 700:
                 self.create()
             case 2:
@@ -179,21 +191,52 @@ class Pair:
                 self.repair_time()
             case 12:
                 self.snapshot()
+            case 13:
+                self.wait()
         self.go_on_with_snapshots()
 
     def report(self):
         leases = self.leases
         self.leases = []
-        for lease, other in zip(leases[:2], self.some(2), strict=False):
-            call = CheckpointWrite(
-                *lease, "c", CheckpointKind.CALL, awaited=Awaited(*other, ("a",))
-            )
-            self.apply(op.WriteCheckpoints([call]))
         self.apply(
             op.Succeed([op.Success(*one) for one in leases[2::3]]),
             op.Fail([op.Failure(*one, "E") for one in leases[3::3]]),
             op.Release(leases[4::3]),
         )
+
+    def wait(self):
+        """Let a new run wait for three jobs, and then keep, drop or end those waits."""
+        rng = self.rng
+        (run,) = self.apply(op.CreateJobs("", [NewJob("a", b"")])).jobs
+        name = run.job, run.nominal_ms
+        lease = (*name, *self.apply(op.Claim("w", "", 10**7, [name])))
+        others = {f"wait {number}": other for number, other in enumerate(self.some(3))}
+        calls = [
+            CheckpointWrite(
+                *lease, call, CheckpointKind.CALL, awaited=Awaited(*other, tuple("abc"))
+            )
+            for call, other in others.items()
+        ]
+        self.apply(op.WriteCheckpoints(calls))
+        awaited = self.awaited_among(others.values())
+        dropped = tuple(others)[:2]
+        endings = [
+            op.Suspend([Suspension(*lease, tuple(others))]),
+            op.Suspend([Suspension(*lease, delay_ms=10**6, drop=dropped)]),
+            op.Suspend([Suspension(*lease, delay_ms=10**6, restart=b"\xc0")]),
+            op.Succeed([op.Success(*lease)]),
+        ]
+        ending = rng.choice(endings)
+        self.apply(ending)
+        self.seen["waits"] += awaited
+        if ending in endings[1:3]:
+            self.seen["dropped waits"] += awaited - self.awaited_among(others.values())
+        if rng.random() < 0.5:
+            self.restarts.load(list(self.packs.dump()))
+        self.write([(op.PackJobs([job for job, _ in others.values()]), NOTHING)])
+
+    def awaited_among(self, names):
+        return sum(self.plain.durable.is_awaited(job) for job, _ in names)
 
     def bulk(self):
         kind = self.rng.choice(["move", "move", "run_now", "cancel"])
@@ -242,6 +285,7 @@ class Pair:
 
     def compare(self):
         digest = self.packs.digest()
+        assert self.restarts.digest() == digest
         views = [view_of(one, self.now_ms, self.ids) for one in (self.packs, self.plain)]
         for name, found in views[0].items():
             assert found == views[1][name], name
@@ -313,6 +357,7 @@ def test_packing_changes_no_result_event_or_list(seed, monkeypatch):
         if step % 50 == 49:
             pair.compare()
     assert all(pair.seen[name] for name in ("PackJobs", "UnpackJobs", "PackKeys", "snapshots"))
+    assert pair.seen["waits"] > pair.seen["dropped waits"] > 0
 
 
 def test_packing_knows_every_field_of_a_job():

@@ -205,10 +205,12 @@ def _is_next(store: Store, line: Line, execution: Execution) -> bool:
     )
 
 
-def room_to_unpack(store: Store, line: Line) -> int:
-    """Return how many more jobs a line may have out."""
+def room_to_unpack(store: Store, line: Line, is_stalled: bool = False) -> int:
+    """Return how many more jobs a line may have out. A stalled one needs only the budget."""
     if not line.count:
         return 0
+    if is_stalled and store.memory.fits(LINE_BYTES):
+        return MIN_OUT
     queue = line.model.queue
     growth = EXECUTION_BYTES + job_bytes(line.model)
     # Without packing, all of these would start, however long the earlier ones sleep or retry.
@@ -226,7 +228,8 @@ def unpack_jobs(store: Store, operation: UnpackJobs) -> int:
     line = store.packed.lines.get(operation.line)
     if line is None or operation.count <= 0:
         return 0
-    count = min(operation.count, room_to_unpack(store, line), NUMBERED_PER_ENTRY)
+    room = room_to_unpack(store, line, operation.is_stalled)
+    count = min(operation.count, room, NUMBERED_PER_ENTRY)
     first = store.packed.first(line, operation.until_ms, count)
     for _, job_id in first:
         execution = _unpack(store, job_id)

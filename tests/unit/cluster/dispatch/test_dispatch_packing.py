@@ -235,6 +235,29 @@ async def test_jobs_wait_packed_and_say_why_while_their_retries_have_no_room(wor
     assert sorted(await drain(world)) == [job_id for job_id, _ in holds]
 
 
+async def test_a_line_without_room_lets_a_few_jobs_through_at_ever_longer_intervals(
+    world,
+):
+    await lead(world)
+    holds = await add(world, 300, delay_ms=70_000)
+    await world.write(op.ConfigureQueue("q", -1, QueueChange(max_bytes=1)))
+    await world.pass_ms(70_000)
+    started = []  # none of them ends, as if each waited for a message from a later one
+    beyond = []
+    for wait_ms in (0, 6_000, 6_000, 12_000, 24_000, 12_000):
+        await world.pass_ms(wait_ms)
+        while leases := await world.claim(n=100, lease_ms=HOUR_MS):
+            started += leases
+        beyond.append(len(started) - MIN_OUT)
+    assert beyond == [0, 4, 8, 12, 16, 16]
+    items = [op.Success(x.execution.job.id, x.execution.nominal_ms, x.token) for x in started]
+    await world.write(op.Succeed(items[-1:]))
+    (following,) = await world.claim(n=100, lease_ms=HOUR_MS)
+    assert following.execution.job.id == holds[len(started)][0]
+    await world.write(op.Succeed(items[:1]))  # the line is beyond its room, and so shrinks
+    assert not await world.claim()
+
+
 async def test_packed_jobs_that_expire_are_skipped_without_a_worker(world):
     await lead(world)
     await add(world, 300, options=Options(expires_after_ms=5_000))

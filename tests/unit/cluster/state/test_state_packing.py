@@ -9,6 +9,7 @@ from support.fixtures import start_at_newest_level
 from support.sim.checks.sizes import check_sizes
 from support.workflows.durable_driver import DurableDriver, identity
 from timeball.cluster.state.apply.packing import LINE_BYTES, MIN_OUT
+from timeball.cluster.state.indexes import continued
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema import operations as op
@@ -157,6 +158,16 @@ def test_a_line_in_a_queue_without_any_room_still_drains(log):
     assert len(unpack(log)) == 1
 
 
+def test_a_stalled_line_goes_beyond_its_room_but_not_beyond_the_budget(log):
+    packed(log, 200)
+    log.apply(op.ConfigureQueue("mail", -1, QueueChange(max_bytes=1)))
+    unpack(log)
+    let_through = op.UnpackJobs(0, log.now_ms, 4, is_stalled=True)
+    assert log.apply(let_through) == [4]
+    log.apply(op.SetBudget(Budget(log.machine.memory.used)))
+    assert log.apply(let_through) == [0]
+
+
 @pytest.mark.parametrize("is_out", [False, True])
 def test_a_line_ends_when_its_last_job_moves_to_another_queue(log, is_out):
     holds = packed(log, 3)
@@ -272,6 +283,18 @@ def test_a_shorter_window_frees_packed_keys_only_while_memory_is_short(log):
     log.apply(op.SetBudget(Budget(500_000)))
     digests, _ = log.machine.ended_keys(b"", 1_000, log.now_ms)
     assert log.apply(op.SweepKeys(digests)) == [500]
+
+
+def test_an_earlier_continuation_does_not_count_again_when_the_key_of_a_later_one_leaves(log):
+    keys = log.machine.keys
+    first, second = log.create(), log.create()
+    continued.remember(keys, (1, 1), log.execution(first))
+    log.apply(op.PackKeys(1))
+    continued.remember(keys, (1, 1), log.execution(second))
+    assert continued.continuation_of(keys, log.now_ms, (1, 1)) == second[0]
+    # A shorter `idempotency_max_window_ms` removes objects at once, and packed keys only later.
+    keys.cut_short(log.now_ms + DAY_MS, DAY_MS, DAY_MS, 10)
+    assert continued.continuation_of(keys, log.now_ms + DAY_MS, (1, 1)) == 0
 
 
 def test_a_cancel_frees_the_packed_key_of_a_job_that_has_left_the_queue_of_its_scope(log):
