@@ -147,6 +147,7 @@ test-interpreted: setup core-0
 
 test-long: setup $(EVERYDAY_CORE)
 	$(PYTEST) $(PARALLEL) --above ci --phase virtual
+	$(PYTEST) $(PARALLEL) --force-packing --tier ci tests/unit/cluster/dispatch tests/unit/cluster/api
 
 test-compiled: setup core-1
 	$(PYTEST) $(PARALLEL) --phase virtual $(CORE_TESTS)

@@ -114,7 +114,7 @@ class Plan(msgspec.Struct, frozen=True):
     crowded: bool = False
     """Whether the leader is crowded at a few leases a second, and overrun by a few enqueues."""
     packs: bool = False
-    """Whether the leader packs every job and key that it can."""
+    """Whether the leader packs every job and key that it can, and a client adds a backlog."""
     liveness: bool = False
     """Whether lasting faults follow the random ones; see `liveness.py`."""
 

@@ -31,6 +31,7 @@ from support.sim.checks.workflows import QUEUES as STEP_QUEUES
 from support.sim.checks.workflows import WorkflowChecker
 from support.sim.clients.administrator import Administrator, BulkAdministrator
 from support.sim.clients.audit import AuditWorkload
+from support.sim.clients.backlog import BacklogClient
 from support.sim.clients.base import SEPARATE, Client, Environment, Submitter, Worker
 from support.sim.clients.debounce import Debouncer
 from support.sim.clients.deploys import DeployWorkload
@@ -239,7 +240,7 @@ class Simulation:
                 few = {"crowded_leases_per_s": 1, "admitted_per_iteration": 1}
                 place.dispatch = msgspec.structs.replace(place.dispatch, **few)
             if plan.packs:
-                # Its backlogs are small and its delays short, so even due jobs are packed.
+                # Most backlogs are small and their delays short, so even due jobs are packed.
                 packing = msgspec.structs.replace(FORCED, window=16, far_ms=-(10**9), ahead_ms=200)
                 place.dispatch = msgspec.structs.replace(place.dispatch, packing=packing)
                 place.unloads = (plan.seed + len(places)) % 4 > 0
@@ -281,6 +282,10 @@ class Simulation:
             self._submitters.append(LimitsOperator(*self._parts("limits")))
         if plan.administrator:
             self._submitters.append(Administrator(*self._parts("administrator")))
+        # A backlog would take all the room of tight limits. After a leap it would be due at once.
+        if plan.packs and plan.nodes > 1 and not (plan.limits.refuses or plan.has(LEAP)):
+            extra_ms = int(LENGTH_S * 1000) * plan.liveness + 2_000
+            self._submitters.append(BacklogClient(*self._parts("backlog"), extra_ms))
         if plan.debouncer:
             self._submitters.append(Debouncer(*self._parts("debouncer")))
         urls = urls_of(self.places.values())

@@ -59,6 +59,7 @@ AUDITED = "audited"
 ERASED = "erased"
 LIMITED = "limited"
 PROBED = "probed"
+BACKLOG = "backlog"
 NOTIFIED = "notifications"
 BULK_QUEUES = ("bulk-source", "bulk-target")
 SEPARATE = (
@@ -75,6 +76,7 @@ SEPARATE = (
     ERASED,
     LIMITED,
     PROBED,
+    BACKLOG,
     NOTIFIED,
     *MIXED_QUEUES,
     REACTIONS,
