@@ -127,8 +127,8 @@ class Services:
     """Built before the node serves, because building it would stall the event loop."""
     refuse: Callable[[], Overloaded] = Overloaded
     """Counts a refusal of new jobs, and returns its error."""
-    wall_clock_us: Callable[[], int] = lambda: 0
-    """The unguarded wall clock in microseconds, or 0; see `fraction_us`."""
+    wall_clock_us: Callable[[], int] = int
+    """The unguarded wall clock in microseconds, by default 0; see `fraction_us`."""
     ask_node: Callable[[str, Request], Awaitable[Response]] | None = None
     """Sends a read to the node at a base URL. Raises Unavailable if there is no response."""
     forward: Callable[[Request], Awaitable[Response]] | None = None
