@@ -99,10 +99,12 @@ def weight_of_options(options: definitions.Options | None) -> int:
         texts += [options.debounce.key, *options.debounce.per]
     if options.batch is not None:
         texts += [options.batch.key, str(options.batch.wait_ms)]
+    weight = 0
     for use in options.limits:
-        texts.append(f"{use.limit}{use.key}{use.cost}")
-    # A character takes up to 4 bytes in UTF-8.
-    weight = sum(4 * len(text) + 2 for text in texts)
+        texts += [use.limit, use.key]
+        weight += 9  # its cost, as the largest integer
+    for text in texts:
+        weight += 4 * len(text) + 2  # a character takes up to 4 bytes in UTF-8
     reaction = options.on_end
     return weight if reaction is None else weight + len(msgspec.msgpack.encode(reaction))
 
