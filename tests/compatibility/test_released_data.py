@@ -81,6 +81,15 @@ class Cluster:
             added = await api.call("GET", "/v1/cluster/members")
         await self.ready()
 
+    async def digests(self):
+        """Return the nodes' digests at one index. The leader may write an entry at any time."""
+        path = "/v1/cluster?digest=true&consistency=strong"
+        while True:
+            views = [await api.call("GET", path) for api in self.nodes.values()]
+            if len({view["applied_index"] for view in views}) == 1:
+                return {view["state_digest"] for view in views}
+            await self._pause()
+
     async def _pause(self):
         assert not any(run.done() for run in self.runs), "a node has halted"
         await asyncio.sleep(0.02)
@@ -164,5 +173,4 @@ async def test_data_directories_of_a_release_open_with_their_records_and_metrics
 
         for work in recorded["open_work"].values():
             await finish_open_work(next(iter(nodes.values())), work)
-        views = [await api.get("/v1/cluster?digest=true") for api in nodes.values()]
-        assert len({view["state_digest"] for view in views}) == 1
+        assert len(await cluster.digests()) == 1
