@@ -153,6 +153,8 @@ def absent(kind):
             pass
 
         def __getattribute__(self, name):
+            if name == "unloads":  # the route of each read notes it, before any wait
+                return 0
             raise AssertionError(f"this test has no {kind.__name__} to ask for {name}")
 
     return Absent()

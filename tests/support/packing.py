@@ -30,6 +30,8 @@ NOT_FORCED = {
     # These count the leader's timers.
     "test_idle_leader_wakes_at_most_once_per_wheel_level_for_a_distant_job",
     "test_new_leader_takes_over_many_leases_in_bounded_steps",
+    # The leader's notes of jobs to pack have a bound of their own, and are not counted.
+    "test_due_jobs_with_a_key_each_take_no_more_memory_than_the_budget_counts",
     # These stall the log for longer than `FORCED.ahead_ms`, so their job cannot be unpacked.
     "test_entry_leases_a_bounded_number_ahead_and_never_splits_one_due_time",
     "test_early_lease_committed_after_losing_leadership_is_not_delivered",

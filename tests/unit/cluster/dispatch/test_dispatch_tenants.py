@@ -91,7 +91,7 @@ async def test_held_flood_is_in_no_ready_queue_and_returns_in_its_order(world, f
     claim = world.start_claim(n=5)
     await world.write(RESUME)
     assert [lease.name()[:2] for lease in claim.result()] == holds[:5]
-    assert (scheduler.ready.depth("q"), scheduler.tenants.held) == (flood - 4, {})
+    assert (world.dispatcher.ready_depth("q"), scheduler.tenants.held) == (flood - 4, {})
 
 
 async def test_job_that_was_leased_ahead_does_not_start_in_a_pause(world):

@@ -109,7 +109,7 @@ async def test_cancel_racing_with_the_due_time_either_cancels_or_fires_each_job(
             statuses.setdefault(job, []).append(verdicts)
         await world.settle()
         assert min(counts.scheduled, counts.leased, counts.cancelled) >= 0
-        assert counts.scheduled == len(world.state.pending)
+        assert counts.scheduled == len(world.state.pending) + world.state.packed.count
         for number, task in enumerate(tasks):
             if task.done():
                 for grant in task.result():

@@ -165,7 +165,7 @@ async def test_a_continued_letter_is_not_retried_from_the_archive_or_in_bulk(his
     assert "another job has continued it" in (await client.replay([dead]))[0].refusal
     twin = StateMachine()
     twin.load((await state_of(nodes)).dump())
-    assert twin.keys.windowed == 1
+    assert twin.keys.windowed + twin.keys.packed.by_digest.count == 1
     check_sizes(await state_of(nodes))
 
 
