@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from operator import itemgetter
 from pathlib import Path
-from zlib import crc32
+from zlib import crc32, crc32_combine
 
 import msgspec
 
@@ -88,9 +88,10 @@ def _read_chunks(path: Path, file: DiskFile) -> Iterator[bytes]:
         if length > MAX_CHUNK_BYTES:
             raise Corrupted(path, f"the chunk at byte {offset} has an impossible length")
         data = _read(path, file, offset + _CHUNK.size, length)
-        if len(data) < length or crc32(data, crc32(head[:4])) != crc:
+        of_data = crc32(data)  # once for both checksums, which are much of a large restart
+        if len(data) < length or crc32_combine(crc32(head[:4]), of_data, length) != crc:
             raise Corrupted(path, f"the chunk at byte {offset} does not match its checksum")
-        total = crc32(data, total)
+        total = crc32_combine(total, of_data, length)
         chunks += 1
         offset += _CHUNK.size + length
         yield data

@@ -171,7 +171,7 @@ RULES = (
         "damaged-snapshot-is-loaded",
         "A snapshot chunk with a wrong checksum is corruption.",
         f"{SNAPSHOTS}::_read_chunks",
-        "or crc32(data, crc32(head[:4])) != crc",
+        "or crc32_combine(crc32(head[:4]), of_data, length) != crc",
         "",
         ["test_corrupted_snapshot_is_rejected_and_not_acknowledged"],
     ),
