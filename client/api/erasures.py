@@ -1,7 +1,7 @@
 """The client method that erases finished jobs (decision 0054)."""
 
 import re
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Unpack, cast
 
 from timeball.client import errors, messages
@@ -33,7 +33,11 @@ class ErasureCalls(StoreCalls):
 
     @facts.changes(one_deadline=False)
     async def erase_jobs(
-        self, *ids: str, dry_run: bool = False, **filters: Unpack[EraseFilterKeywords]
+        self,
+        *ids: str,
+        dry_run: bool = False,
+        on_progress: Callable[[str], None] | None = None,
+        **filters: Unpack[EraseFilterKeywords],
     ) -> Erasure:
         """Delete finished jobs with all their values, from every node and from the object store.
 
@@ -44,6 +48,7 @@ class ErasureCalls(StoreCalls):
         Args:
             ids: The ids of jobs, executions or workflows.
             dry_run: Only find what would be erased.
+            on_progress: During a long search, it gets texts that say how far that has come.
             filters: Instead of ids, the filters of `start_bulk`. They also match sensitive
                 arguments.
 
@@ -73,6 +78,8 @@ class ErasureCalls(StoreCalls):
                 values.update(page.stored_values)
                 if page.incomplete is not None:
                     warnings[f"the search was incomplete: {page.incomplete}"] = None
+                if on_progress is not None and page.progress:
+                    on_progress(f"{page.progress}; {len(erased)} matched so far")
         deleted = 0
         try:
             deleted = await self._delete_values(sorted(values)) if values and not dry_run else 0

@@ -106,6 +106,8 @@ class BulkPreview(BulkCounts, frozen=True, kw_only=True):
     cursor: str | None = None
     counted_at: str | None = None
     """The cluster's time of this count. Pass that of the first part to the action."""
+    progress: str | None = None
+    """How far the search of unfinished jobs has come, if it has a `cursor`."""
 
 
 class BulkAction(BulkCounts, frozen=True, kw_only=True):

@@ -48,6 +48,8 @@ class ErasePage(Answer, frozen=True, kw_only=True):
     incomplete: str | None
     """Why the search may have missed some matches."""
     cursor: str | None
+    progress: str | None = None
+    """How far the search has come, if it has a `cursor`."""
 
 
 # It has ids and no filter, because a filter is personal data and must not reach the log.

@@ -11,13 +11,14 @@ import msgspec
 from timeball.client.errors import Unavailable
 from timeball.cluster.history.children import handled_among
 from timeball.cluster.history.dead_pages import Letter, LetterPage, dead_page
-from timeball.cluster.history.memory import ContentTest, matches_filter
+from timeball.cluster.history.memory import ContentTest, matches_filter, packed_may_match
 from timeball.cluster.history.replays import MAX_ARCHIVED
 from timeball.cluster.history.search_text import parse_filter, parse_search
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import QueueScope, ScopedCall
 from timeball.cluster.state.apply.reactions import is_reaction
 from timeball.cluster.state.features.bulk import obstacles
+from timeball.cluster.state.indexes.packed_jobs import PackedJob
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.queries import DeadFilter
 from timeball.cluster.state.schema.bulk import MOVE, OF_PARKED, RETRY, RUN_NOW, BulkRequest
@@ -54,7 +55,9 @@ class Selection:
         if self.request.kind == RETRY:
             return await self._dead_page(after)
         job_id, nominal_ms = after or (0, 0)
-        page = self._machine.list_unfinished((job_id, nominal_ms), self._before, PAGE)
+        page = self._machine.list_unfinished(
+            (job_id, nominal_ms), self._before, PAGE, self._may_match
+        )
         found = [
             Letter(one, (one.job.id, one.nominal_ms))
             for one in page.items
@@ -62,6 +65,10 @@ class Selection:
             and (self._state == "unfinished" or has_state(one, self._state))
         ]
         return LetterPage(await self._matching(found), page.next_after)
+
+    def _may_match(self, packed: PackedJob) -> bool:
+        has_its_state = self._state in ("unfinished", "scheduled")
+        return has_its_state and packed_may_match(self._wanted, self._created, self._due, packed)
 
     async def _dead_page(self, after: PagePosition) -> LetterPage:
         wanted = self._wanted

@@ -17,14 +17,16 @@ from timeball.cluster.derived.failures import SEARCH
 from timeball.cluster.search.pending import content_of, cost_of
 from timeball.cluster.search.terms import Query, Term
 from timeball.cluster.services.scope import ScopedCall
+from timeball.cluster.state.indexes.packed_jobs import PackedJob
 from timeball.cluster.state.model.events import error_type_of
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.run_facts import payload_of
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.queries import MAX_SCANNED, ran_with
+from timeball.cluster.state.queries import MAX_SCANNED, Span, ran_with
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS
 from timeball.cluster.wire.ids import has_state
 from timeball.cluster.wire.query import PagePosition
+from timeball.cluster.wire.timestamps import render_timestamp
 
 _CHUNK: Final = 250
 """Executions between two checks of the clock."""
@@ -32,6 +34,9 @@ MAX_INDEXED: Final = 250_000
 """How much one request adds to the index of unfinished jobs, by `pending.cost_of`."""
 MAX_MATCHED: Final = 50_000
 """How much content one request compares, in the same unit."""
+MAX_SCAN_S: Final = 1.0
+"""How long a request goes on with each of these. On a slow or busy node, that much work would
+outlast the client's timeout, and so would each repeat."""
 
 Found = tuple[list[Execution], PagePosition | None]
 """A page, and the position at which the next one starts."""
@@ -176,11 +181,12 @@ async def _indexed_jobs(call: ScopedCall, wanted: Filter) -> set[int] | None:
     if index is None or not query[0]:
         return None
     await time_slice.begin()
+    ends_s = time_slice.clock() + MAX_SCAN_S
     try:
         for cost in index.update():
             spent += cost
             # The next request continues the index.
-            if spent > MAX_INDEXED:
+            if spent > MAX_INDEXED or time_slice.clock() > ends_s:
                 break
             await time_slice.begin()
         return index.candidates(query)
@@ -222,9 +228,11 @@ async def _first_matches(
     found: list[Execution] = []
     last: PagePosition | None = None
     await time_slice.begin()
+    ends_s = time_slice.clock() + MAX_SCAN_S
     for count, execution in enumerate(candidates):
+        is_late = count > 0 and time_slice.clock() > ends_s
         # The position is that of the last one tested, so that even an empty page makes progress.
-        if len(found) == limit or count + matches.spent > MAX_MATCHED:
+        if len(found) == limit or count + matches.spent > MAX_MATCHED or is_late:
             return found, last
         last = by_job(execution)
         if admits(execution) and matches(execution):
@@ -324,6 +332,25 @@ def matches_filter(call: ScopedCall, wanted: Filter, execution: Execution) -> bo
         and (not wanted.quotes or _has_any(payload_of(execution), wanted.quotes))
         and call.may_see(job)
     )
+
+
+def packed_may_match(wanted: Filter, created: Span, due: Span, packed: PackedJob) -> bool:
+    """Test what can be told of a packed job without a copy."""
+    model = packed.line.model
+    return (
+        wanted.queue in (None, model.queue)
+        and due.holds(packed.due_ms)
+        and created.holds(packed.created_ms)
+        and wanted.task in (None, model.options.task)
+        and (wanted.tag is None or wanted.tag in model.options.tags)
+        and (wanted.states is None or ExecutionState.SCHEDULED in wanted.states)
+    )
+
+
+def reached_at(call: ScopedCall, job_id: int) -> str | None:
+    """Return the time of creation that a walk of the jobs has come to, at this id."""
+    older = call.services.state.list_jobs(after=job_id + 1, limit=1).items
+    return render_timestamp(older[0].created_ms) if older else None
 
 
 def _has_any(payload: bytes, quotes: Iterable[bytes]) -> bool:

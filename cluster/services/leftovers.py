@@ -100,7 +100,7 @@ async def _scan(
     # Job ids derive from log indexes. This bound lets the scan end while new jobs keep arriving.
     end = (state.applied_index + 1) * NUMBERED_PER_ENTRY
     while after is not None:
-        page = state.list_unfinished(after, end, _PAGE)
+        page = state.list_unfinished(after, end, _PAGE, lambda x: x.line.model.queue in rosters)
         for one in page.items:
             # Pinned runs are left out, because `versions_of` counts them itself.
             if one.job.queue in rosters and (task := one.job.options.task) and not one.version:

@@ -41,6 +41,10 @@ QueuePredicate = Callable[[str], bool]
 """Whether the caller may see a queue. Records of other queues are skipped."""
 
 
+PackedPredicate = Callable[[PackedJob], bool]
+"""Whether a packed job may match. The others are skipped, which saves their copies."""
+
+
 def is_visible(job: Job, visible: QueuePredicate) -> bool:
     """Whether the caller may see a job's queue, and the queues of its steps."""
     # Such a job contains its steps' definitions, and triggering it creates jobs in their queues.
@@ -349,13 +353,12 @@ class StateReader:
             return objects
         return merge(objects, self.packed.newest_first(upto), key=attrgetter("id"), reverse=True)
 
-    def _oldest_first(self, start: int, limit: int) -> Iterable[Job]:
+    def _oldest_first(self, start: int, limit: int) -> Iterable[Job | PackedJob]:
         """Yield jobs by ascending id. It is complete only for the first `limit` of them."""
-        objects = self._store.jobs.oldest_first(start)
+        objects: Iterable[Job | PackedJob] = self._store.jobs.oldest_first(start)
         if not self.packed.count:
             return objects
-        copies = map(self._copy_of, self.packed.ids_from(start, limit))
-        return merge(objects, copies, key=attrgetter("id"))
+        return merge(objects, self.packed.oldest_first(start, limit), key=attrgetter("id"))
 
     def _copy_of(self, job_id: int) -> Job:
         job = self.packed.copy_of(job_id)
@@ -373,6 +376,7 @@ class StateReader:
         created: Span = ALWAYS,
         visible: QueuePredicate | None = None,
         task: str | None = None,
+        packed: PackedPredicate | None = None,
     ) -> Page[Job, int]:
         """List jobs by descending id, starting below `after`."""
         upto = None if after is None else after - 1
@@ -392,6 +396,7 @@ class StateReader:
                     and (tag is None or tag in job.options.tags)
                     and (task is None or task == job.options.task)
                     and created.holds(one.created_ms)
+                    and (packed is None or isinstance(one, Job) or packed(one))
                 )
                 if wanted and job is not one:
                     job = self._copy_of(one.id)
@@ -434,36 +439,40 @@ class StateReader:
         return _page(found(), limit)
 
     def list_unfinished(
-        self, after: tuple[int, int], before_job: int, limit: int
+        self,
+        after: tuple[int, int],
+        before_job: int,
+        limit: int,
+        packed: PackedPredicate | None = None,
     ) -> Page[Execution, tuple[int, int]]:
         """List unfinished executions by ascending (job id, nominal time), starting above `after`.
 
         It examines up to `limit` records, whether or not they have finished.
         """
         items: list[Execution] = []
-        for job in self._oldest_first(after[0], limit + 1):
+        for one in self._oldest_first(after[0], limit + 1):
             # A bulk action passes its own id, so that it spares the jobs created after its start.
-            if job.id >= before_job:
+            if one.id >= before_job:
                 break
-            executions = job.executions
-            recurrence = job.recurrence
+            recurrence = one.recurrence if isinstance(one, Job) else None
             if recurrence is not None:
-                first_ms = after[1] + 1 if job.id == after[0] else 0
+                first_ms = after[1] + 1 if one.id == after[0] else 0
                 times = sorted([ms for ms in recurrence.live if ms >= first_ms])
                 items += [recurrence.live[ms] for ms in times[:limit]]
                 if len(times) > limit:
-                    return Page(items, (job.id, times[limit - 1]))
+                    return Page(items, (one.id, times[limit - 1]))
                 limit -= len(times)
-            elif job.id != after[0]:  # by its id alone, because an edit changes its nominal time
+            elif one.id == after[0]:  # by its id alone, because an edit changes its nominal time
+                continue
+            elif isinstance(one, Job) or packed is None or packed(one):
+                executions = (one if isinstance(one, Job) else self._copy_of(one.id)).executions
                 assert isinstance(executions, Execution)
                 if executions.state not in TERMINAL:
                     items.append(executions)
-            else:
-                continue
-            if job.id != after[0]:
+            if one.id != after[0]:
                 limit -= 1
             if limit <= 0:
-                return Page(items, (job.id, MAX_TIME_MS))
+                return Page(items, (one.id, MAX_TIME_MS))
         return Page(items, None)
 
     def list_dead(

@@ -73,7 +73,9 @@ def run_bulk(
     # `with_client` does not look inside a group of options.
     require_utf8(filters)
     preview = cli.call(
-        lambda client: client.preview_bulk(action, to_queue=to_queue, **options, **filters)
+        lambda client: client.preview_bulk(
+            action, to_queue=to_queue, on_progress=output.progress_notes(), **options, **filters
+        )
     )
     # The cause may be a task's name without its app's prefix, which matches nothing.
     if not preview.matched:

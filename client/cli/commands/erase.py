@@ -44,16 +44,22 @@ def erase(
     require_utf8(filters)
     # Nodes cannot reach the object store, so this process deletes the stored values.
     use_store(store)
+
+    def run(dry_run: bool) -> Erasure:
+        show = output.progress_notes()
+        return cli.call(
+            lambda client: client.erase_jobs(*ids, dry_run=dry_run, on_progress=show, **filters)
+        )
+
     if dry_run or not yes:
-        found = cli.call(lambda client: client.erase_jobs(*ids, dry_run=True, **filters))
+        found = run(dry_run=True)
         if dry_run or not found.erased:
             # A real erase that finds only unfinished matches must still exit with 1.
             _report(cli, found, "would be erased", filters, fails=not dry_run)
             return
         output.note(_format(found, "would be erased"))
         click.confirm("Erase them? This cannot be undone.", abort=True, err=True)
-    done = cli.call(lambda client: client.erase_jobs(*ids, **filters))
-    _report(cli, done, "erased", filters, fails=True)
+    _report(cli, run(dry_run=False), "erased", filters, fails=True)
 
 
 def _report(

@@ -16,6 +16,7 @@ from timeball.cluster.history.erasing.plan import Plan
 from timeball.cluster.history.erasing.records import Record, of_archive, of_memory
 from timeball.cluster.history.erasing.selection import Selection
 from timeball.cluster.history.lookups import history_status, required, with_archived
+from timeball.cluster.history.memory import reached_at
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.workflows import StepDefinition, decode_steps
@@ -72,6 +73,14 @@ class Matches:
                 break
         return number, after
 
+    def progress(self, position: PagePosition) -> str:
+        """Say how far a search has come that goes on at this position."""
+        number, after = position
+        reached = reached_at(self._call, after) if number == START[0] else None
+        if reached is None:
+            return "searched the jobs in memory, and goes on with the history"
+        return f"searched the jobs created since {reached}"
+
     async def _jobs(self, after: int) -> int | None:
         state = self._call.services.state
         wanted = self._wanted
@@ -80,7 +89,9 @@ class Matches:
             jobs = [named] if named else []
             next_after = None
         else:
-            page = state.list_jobs(after=after or None, limit=_PAGE)
+            await self._call.services.time_slice.begin()
+            may_match = self._selection.may_match
+            page = state.list_jobs(after=after or None, limit=_PAGE, packed=may_match)
             jobs = page.items
             next_after = page.next_after
         # Retention may take a job's executions away while this waits.

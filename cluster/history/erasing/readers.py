@@ -37,16 +37,17 @@ async def readers_of(
 async def _unfinished(call: ScopedCall) -> AsyncIterator[Execution]:
     """Yield the unfinished executions that have a table."""
     state = call.services.state
-    after = None
-    while True:
-        await call.services.time_slice.begin()
-        page = state.list_jobs(after=after, limit=_PAGE)
-        for execution in [one for job in page.items for one in state.executions_of(job)]:
+    start = 0
+    # Packed jobs have none, and one request could not walk millions of them.
+    while jobs := state.job_objects(start, _PAGE):
+        for execution in [one for job in jobs for one in state.executions_of(job)]:
             # A reader does not hold the erase back: it may be waiting for the job to be gone.
             if execution.table is not None and not execution.finished_ms:
                 yield execution
-        if (after := page.next_after) is None:
+        if len(jobs) < _PAGE:
             return
+        start = jobs[-1].id + 1
+        await call.services.time_slice.begin()
 
 
 def _sources_of(checkpoint: Checkpoint) -> Collection[str]:

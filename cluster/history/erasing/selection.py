@@ -13,11 +13,12 @@ from msgspec.structs import replace
 
 from timeball.cluster.archive.rows import workflow_label
 from timeball.cluster.history.erasing.records import Record
-from timeball.cluster.history.memory import matches_filter
+from timeball.cluster.history.memory import matches_filter, packed_may_match
 from timeball.cluster.history.search_text import parse_filter, parse_search, tenant_term
 from timeball.cluster.search.pending import content_of
 from timeball.cluster.search.terms import Term
 from timeball.cluster.services.scope import ScopedCall
+from timeball.cluster.state.indexes.packed_jobs import PackedJob
 from timeball.cluster.state.model.records import Execution, Job, Runs
 from timeball.cluster.state.queries import ALWAYS
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
@@ -57,6 +58,10 @@ class Selection:
         self._due = query.time_range("due")
         self._needs_end = "finished_after" in query or "finished_before" in query
         self.has_times = self._needs_end or (self._created, self._due) != (ALWAYS, ALWAYS)
+
+    def may_match(self, packed: PackedJob) -> bool:
+        may_be_open = not self._needs_end
+        return may_be_open and packed_may_match(self.wanted, self._created, self._due, packed)
 
     def matches(self, record: Record) -> bool | None:
         label = self.wanted.label

@@ -118,6 +118,9 @@ class Line:
         """How many of its jobs were unpacked for delivery, and have not ended."""
         self.known_first_ms = -1
         """Caches `PackedJobs.first_due_ms`; -1 if that is unknown."""
+        self.counted_until_ms = -1
+        self.counted_due = 0
+        """How many are due by the time that `PackedJobs.due_count` was last asked for."""
 
     def counted_bytes(self) -> int:
         return counted(self.size)
@@ -194,7 +197,7 @@ class PackedJobs:
         head = [_key(job.id), place[:9], job.created_ms.to_bytes(6), flags.to_bytes(1)]
         self.by_id.add(b"".join(head), tail)
         self.order.add(place)
-        self._count(line, tail, 1)
+        self._count(line, due_ms, tail, 1)
         self.changed[line] = None
 
     def take(self, job_id: int) -> tuple[Line, Execution, int] | None:
@@ -206,14 +209,16 @@ class PackedJobs:
         found = PackedJob(head, self.lines)
         self.order.pop(_place(found.line, found.due_ms, job_id))
         size = found.line.counted_bytes()
-        self._count(found.line, tail, -1)
+        self._count(found.line, found.due_ms, tail, -1)
         return found.line, _build(found, head, tail), size - found.line.counted_bytes()
 
-    def _count(self, line: Line, tail: bytes, one: int) -> None:
+    def _count(self, line: Line, due_ms: int, tail: bytes, one: int) -> None:
         self.count += one
         line.count += one
         line.size += one * (_JOB_BYTES + len(tail))
         line.known_first_ms = -1
+        if due_ms <= line.counted_until_ms:
+            line.counted_due += one
 
     def copy_of(self, job_id: int) -> Job | None:
         record = self.by_id.get(_key(job_id))
@@ -248,9 +253,13 @@ class PackedJobs:
 
     def due_count(self, line: Line, until_ms: int) -> int:
         """Return how many packed jobs of a line are due by this time."""
-        if self.first_due_ms(line) > until_ms:
-            return 0
-        return self.order.count_between(_place(line, 0, 0), _after(line, until_ms))
+        # Millions take milliseconds to count, and a list asks once for each of its jobs.
+        known = _after(line, line.counted_until_ms)
+        wanted = _after(line, until_ms)
+        between = self.order.count_between(min(known, wanted), max(known, wanted))
+        line.counted_due += between if wanted > known else -between
+        line.counted_until_ms = until_ms
+        return line.counted_due
 
     # In the order of ids.
 
@@ -259,9 +268,8 @@ class PackedJobs:
         for head in self.by_id.heads_below(_key(_MAX_ID if upto is None else upto + 1)):
             yield PackedJob(head, self.lines)
 
-    def ids_from(self, start: int, limit: int) -> list[int]:
-        heads = self.by_id.heads_from(_key(start), limit)
-        return [int.from_bytes(head[:_ID_BYTES]) for head in heads]
+    def oldest_first(self, start: int, limit: int) -> list[PackedJob]:
+        return [PackedJob(head, self.lines) for head in self.by_id.heads_from(_key(start), limit)]
 
     def stamped_after(self, now_ms: int) -> Iterator[int]:
         """Yield the ids of the jobs that may have a later log time. Jobs may change meanwhile."""

@@ -2,14 +2,24 @@
 
 import asyncio
 import io
+import random
+from contextlib import suppress
+from datetime import UTC, datetime
+from itertools import batched
 
 import pytest
-from msgspec.structs import force_setattr
+from msgspec.structs import force_setattr, replace
 
 from support.raft_harness import virtual
 from timeball.client import NewJob
 from timeball.client.messages import After
+from timeball.cluster.api.endpoints import bulk as bulk_endpoints
 from timeball.cluster.dispatch.config import PACKING
+from timeball.cluster.history import memory
+from timeball.cluster.history.erasing import matches
+from timeball.cluster.search import pending
+from timeball.cluster.state.indexes import packed_jobs
+from timeball.cluster.state.indexes.pages import Pages
 
 
 @pytest.fixture(autouse=True)
@@ -71,3 +81,104 @@ async def test_a_packed_backlog_is_searched_edited_moved_saved_cancelled_and_era
     assert len((await client.erase_jobs(tenant="ann")).erased) == 300
     again = await client.create_many([reminder(user) for user in range(300)])
     assert {one.status for one in again} == {"duplicate"}
+
+
+@pytest.fixture
+def copies(monkeypatch):
+    """The packed jobs that reads have built. The compiled core does not let a test see them."""
+    built = []
+    detach = packed_jobs.detach
+    monkeypatch.setattr(packed_jobs, "detach", lambda one: built.append(one) or detach(one))
+    return built
+
+
+@virtual
+async def test_work_on_other_jobs_builds_none_of_a_packed_backlog(history_nodes, copies):
+    nodes = history_nodes("a", keep=1_000)
+    client = await nodes.ready()
+    await asyncio.sleep(5)
+    typo = replace(reminder(0), queue="typo", idempotency_key=None)
+    (first,) = await client.create_many([typo])
+    await client.create_many([reminder(user) for user in range(600)])
+    (last,) = await client.create_many([typo])
+    assert await packed_on_all(nodes) == 602
+
+    assert (await client.preview_bulk("cancel", queue="typo")).matched == 2
+    assert await act(client, "cancel", queue="typo") == 2
+    assert await act(client, "cancel", state="retry") == 0
+    assert (
+        await act(client, "cancel", queue="mail", due_before=datetime(2020, 1, 1, tzinfo=UTC)) == 0
+    )
+    # With millions of jobs, the search for readers of this one would outlast its request.
+    assert (await client.erase_jobs(first.job_id)).erased == [first.execution_id]
+    assert (await client.erase_jobs(queue="typo")).erased == [last.execution_id]
+    assert [one for one in copies if one.job.queue == "mail"] == []
+
+
+@virtual
+async def test_a_long_count_and_a_long_erase_say_how_far_they_are(history_nodes, monkeypatch):
+    monkeypatch.setattr(bulk_endpoints, "PREVIEW_PAGES", 1)
+    monkeypatch.setattr(matches, "_PAGES", 1)
+    client = await history_nodes("a", keep=1_000).ready()
+    for first in (0, 300):
+        await asyncio.sleep(5)
+        created = await client.create_many([reminder(first + user) for user in range(300)])
+    late = (await client.job(created[0].job_id)).created_at
+
+    notes = []
+    assert (
+        await client.preview_bulk("cancel", tenant="ann", on_progress=notes.append)
+    ).matched == 600
+    assert len(notes) == 2
+    assert notes[1] == f"searched the jobs created until {late}; 500 matched so far"
+    notes.clear()
+    await client.erase_jobs(args={"user": 1_000}, on_progress=notes.append)
+    assert notes[0] == f"searched the jobs created since {late}; 0 matched so far"
+    assert "history" in notes[-1]
+
+
+@virtual
+async def test_a_count_of_due_jobs_adds_only_those_since_the_last(history_nodes, monkeypatch):
+    nodes = history_nodes("a", keep=1_000)
+    client = await nodes.ready()
+    await asyncio.sleep(5)
+    rng = random.Random(1)
+    delays = [After(delay_ms=rng.randrange(3_600_000, 7_200_000)) for _ in range(1_000)]
+    jobs = [replace(reminder(user), schedule=one) for user, one in enumerate(delays)]
+    state = (await nodes.serving()).group.state
+    packed = state.packed
+    for some in batched(jobs, 100, strict=True):
+        created = await client.create_many(some)
+        await packed_on_all(nodes)
+        for one in rng.sample(created, 5):
+            await client.cancel(one.job_id)
+        (line,) = packed.lines.values()
+        until_ms = state.log_time_ms + rng.randrange(3_000_000, 8_000_000)
+        assert packed.due_count(line, until_ms) == len(packed.first(line, until_ms, 1_000))
+
+    # A count reads each page between its bounds.
+    summed = []
+    count_between = Pages.count_between
+    with suppress(TypeError):  # the compiled class cannot be changed
+        monkeypatch.setattr(
+            Pages, "count_between", lambda *x: summed.append(count_between(*x)) or summed[-1]
+        )
+    assert packed.due_count(line, until_ms + 1) > 100
+    assert sum(summed) <= 1
+
+
+@virtual
+async def test_a_slow_node_answers_a_search_and_a_count_in_time(history_nodes, monkeypatch):
+    client = await history_nodes("a", keep=1_000).ready()
+    created = await client.create_many([reminder(user) for user in range(1_000)])
+    cost_of = pending.cost_of
+
+    def slowly(content):
+        asyncio.get_running_loop().virtual.now += 0.012  # all of them outlast the client's timeout
+        return cost_of(content)
+
+    monkeypatch.setattr(pending, "cost_of", slowly)
+    monkeypatch.setattr(memory, "cost_of", slowly)
+    assert (await client.preview_bulk("cancel", args={"user": 0})).matched == 1
+    found = [one async for one in client.search_executions(args={"user": 0}, state="unfinished")]
+    assert [one.execution_id for one in found] == [created[0].execution_id]
