@@ -45,6 +45,8 @@ async def required[T](read: Awaitable[T]) -> T:
 
 def not_found(call: ScopedCall, error: NotFound) -> NotFound | Unavailable:
     """Return the error for a record that is in neither place, given the archive's condition."""
+    if call.services.state.is_unloaded:  # since the request began to wait
+        return Unavailable(f"this node is installing a snapshot; {advice().other_node}")
     status = call.services.archive.status()
     # A peer may have the record. `Unavailable` sends the client there, and a 404 would be final.
     if status.state == "incomplete" or status.partial:

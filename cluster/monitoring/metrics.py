@@ -291,8 +291,8 @@ class _TotalsCollector(Collector):
             self._caught_up = True
 
     def collect(self) -> Iterator[Metric]:
-        """The totals, once they cannot be lower than before a restart."""
-        if self._caught_up:
+        """The totals, once they cannot be lower than before a restart or an unloading."""
+        if self._caught_up and not self._state.is_unloaded:
             totals = asdict(self._state.counters)
             for name, text in _TOTALS.items():
                 yield counter(name, text + REPLICATED, totals[name])

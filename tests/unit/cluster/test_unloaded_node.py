@@ -1,12 +1,13 @@
 """What a whole node serves while it has given up its state for the leader's snapshot."""
 
 import asyncio
+import re
 
 from support.archive.history_nodes import history_nodes
 from support.auth_nodes import ADMIN
 from support.raft_harness import virtual
 from timeball.client import NewJob
-from timeball.client.messages import After
+from timeball.client.messages import After, NewStep
 from timeball.cluster.raft.core.follower import Follower
 from timeball.cluster.services.node import Services
 
@@ -27,7 +28,7 @@ async def create(nodes, prefix):
     return await nodes.client().create_many(jobs)
 
 
-async def left_behind(nodes, monkeypatch):
+async def left_behind(nodes, monkeypatch, before_the_cut=None):
     """Cut off a follower with packed jobs until it needs a snapshot, for which it has no room.
 
     Return it, one of its jobs, and the event for which it waits once it has unloaded.
@@ -39,6 +40,8 @@ async def left_behind(nodes, monkeypatch):
     node = nodes.nodes[nodes.others(leader)[0]]
     await nodes.wait(lambda: node.group.state.packed.count == 300)
     assert (await nodes.ask(ADMIN, "GET", "/v1/jobs", node=node.me.name)).status == 200
+    if before_the_cut is not None:
+        await before_the_cut(node, job)
     nodes.isolate(node.me.name)
     await create(nodes, "late")
     await asyncio.sleep(1)
@@ -99,3 +102,47 @@ async def test_read_that_began_before_the_state_was_unloaded_gets_503(
     await asyncio.sleep(0.1)
     nodes.heal()
     assert (await listing).status == 503
+
+
+@virtual
+async def test_strong_wait_that_ends_while_the_state_is_unloaded_gets_503_and_no_404(
+    history_nodes, forced_packing, monkeypatch
+):
+    nodes = history_nodes("abc", keep=1_000)
+    waits = []
+
+    async def begin_wait(node, job):
+        target = f"/v1/executions/{job.execution_id}?consistency=strong"
+        asking = nodes.ask(ADMIN, "GET", target, node=node.me.name, prefer="wait=20")
+        waits.append(asyncio.create_task(asking))
+        await asyncio.sleep(0.5)
+
+    node, _, _ = await left_behind(nodes, monkeypatch, begin_wait)
+    nodes.heal()
+    await nodes.wait(lambda: node.group.state.is_unloaded)
+    assert not waits[0].done()
+    assert (await waits[0]).status == 503
+
+
+@virtual
+async def test_no_counter_falls_while_the_state_is_unloaded(
+    history_nodes, forced_packing, monkeypatch
+):
+    nodes = history_nodes("abc", keep=1_000)
+
+    async def created(node):
+        text = (await nodes.ask(ADMIN, "GET", "/metrics", node=node.me.name)).body.decode()
+        return re.findall(r"^timeball_workflows_created_total (.*)", text, re.MULTILINE)
+
+    async def create_workflow(node, _job):
+        await nodes.client().create_workflow({"only": NewStep("flows")})
+        assert await created(node) == ["1.0"]
+
+    node, _, go_on = await left_behind(nodes, monkeypatch, create_workflow)
+    nodes.heal()
+    await nodes.wait(lambda: node.group.state.is_unloaded)
+    # Prometheus would take a 0 for a reset, and then count all earlier workflows as new.
+    assert await created(node) == []
+    go_on.set()
+    await nodes.settled()
+    assert await created(node) == ["1.0"]
