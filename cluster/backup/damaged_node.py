@@ -112,7 +112,10 @@ def _own_cluster_id(settings: Settings, name: str, log: IntactLog) -> str:
 
 def _find_damage(log: IntactLog, history: DamagedHistory, identity: str, start: int) -> str:
     snapshot = StateMachine()
-    if damage := log.find_damage(identity, snapshot) or history.damage:
+    damage = log.find_damage(identity, snapshot) or history.damage
+    for _ in snapshot.unload():  # the recovery loads its own, and memory may not hold both
+        pass
+    if damage:
         return damage
     if history.is_ahead:
         return "the journal lacks its last entries, which the archive has seen"

@@ -1,19 +1,24 @@
 """A node without peers keeps its damaged files, and `timeball recover` saves what they hold."""
 
 import errno
+import gc
 import sqlite3
 from contextlib import closing, suppress
+from datetime import timedelta
 
 import pytest
 
 from support.damaged_data import MovableNodes, Past, check_recovery, contents, recover, stored_state
 from support.raft_harness import virtual
 from timeball._system import files
+from timeball.client import After, NewJob
 from timeball.client.errors import IncompleteHistoryWarning
 from timeball.cluster.archive.commands import Failure
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.raft.errors import Misconfigured
 from timeball.cluster.raft.storage.filesystem import RealDisk, RealFile
+from timeball.cluster.raft.storage.intact_log import IntactLog
+from timeball.cluster.state.indexes.packed_jobs import PackedJobs
 
 
 def journals(past):
@@ -77,6 +82,33 @@ async def test_node_that_starts_during_a_recovery_creates_no_empty_data(tmp_path
     assert "Saved: 1 jobs" in recover(nodes.url)
     assert "metadata" in contents(nodes.data)
     assert stored_state(nodes.data).job(int(job.job_id)) is not None
+
+
+@virtual
+async def test_recovery_holds_one_copy_of_the_packed_jobs(tmp_path, forced_packing, monkeypatch):
+    # Packed jobs may fill the memory that a node has for two states.
+    def packed():
+        maps = [one.by_id for one in gc.get_objects() if type(one) is PackedJobs]
+        return sum(page.count for one in maps for page in one.pages)
+
+    def load(log, start, machine, load=IntactLog.load):
+        held.append(packed() - before)
+        load(log, start, machine)
+
+    async with MovableNodes(tmp_path) as nodes:
+        state = (await nodes.serving()).group.state
+        await nodes.wait(lambda: state.level == state.supported_level)
+        await nodes.client().create_many([NewJob(schedule=After(timedelta(hours=1)))] * 1_000)
+        await nodes.wait(lambda: state.packed.count == 1_000)
+        await nodes.compact()
+        nodes.write({name: raw for name, raw in nodes.files().items() if "journal" not in name})
+    monkeypatch.setattr(IntactLog, "load", load)
+    held = []
+    gc.collect()
+    before = packed()
+    recover(nodes.url)
+    assert held[0] < 200  # freeing leaves one page
+    assert stored_state(nodes.data).packed.count >= 1_000
 
 
 def test_recovery_refuses_mixed_forms_and_a_wrong_path(tmp_path):
