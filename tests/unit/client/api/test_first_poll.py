@@ -24,10 +24,10 @@ class Site(Nodes):
         """The node and the `Prefer` header of each poll for a result."""
         self.silent = ""
 
-    async def client(self):
+    async def client(self, **options):
         leader = await self.serving()
         urls = [f"http://{name}" for name in (*self.others(leader), leader.me.name)]
-        return Client(urls, transport=self, rng=Random(1))
+        return Client(urls, transport=self, rng=Random(1), **options)
 
     async def drive(self, steps):
         return await drive(steps, self._send)
@@ -90,3 +90,21 @@ async def test_former_leader_delays_a_result_for_little_more_than_a_second(is_si
     assert (await client.wait(job.execution_id)).state == "succeeded"
     assert site.polls[0][0] == former
     assert site.loop.time() - began_s <= 1.3
+
+
+@pytest.mark.parametrize("limit", [{"timeout_ms": 1_000}, {"failover_wait_ms": 1_000}], ids=str)
+@pytest.mark.parametrize("has_died", [False, True], ids=["only for the client", "for all"])
+@virtual
+async def test_silent_leader_does_not_end_the_wait_of_a_client_with_a_short_limit(limit, has_died):
+    site = await Site().start()
+    client = await site.client(**limit)
+    job = await client.create(schedule=After(timedelta(seconds=4)))
+    leader = site.silent = (await site.serving()).me.name
+    waiting = asyncio.create_task(client.wait(job.execution_id))
+    await asyncio.sleep(1.2)
+    if has_died:
+        site.isolate(leader)
+    await asyncio.sleep(2.5)
+    async with Worker(await site.client(), "default", done):
+        assert (await waiting).state == "succeeded"
+    assert site.polls[0][0] == leader

@@ -7,9 +7,10 @@ import pytest
 
 from support.clock_nodes import Nodes
 from support.raft_harness import virtual
-from timeball.client import Client, OutcomeUnknown
+from timeball.client import Client, OutcomeUnknown, Unavailable
 from timeball.client.testing.transport import VirtualNetwork
 from timeball.client.transport.http import drive
+from timeball.cluster.http.messages import Response
 
 
 class BusyHost(Nodes):
@@ -32,7 +33,7 @@ class BusyHost(Nodes):
         return await drive(steps, self.network.send)
 
     async def _handle(self, request):
-        is_check = request.path == "/healthz"
+        is_check = request.method == "GET"
         self.checks += is_check
         if self.loop.time() < self._slow_until_s:
             await asyncio.sleep(0.5 if is_check and not self._hangs else 60)
@@ -77,3 +78,20 @@ async def test_node_that_ends_during_a_slow_call_is_logged(caplog):
     await asyncio.sleep(2)
     assert "No Timeball node responds" in caplog.text
     creating.cancel()
+
+
+class Ingress:
+    """A proxy without a route to the nodes. Like many, it has a health check of its own."""
+
+    async def drive(self, steps):
+        return await drive(steps, VirtualNetwork(self._handle).send)
+
+    async def _handle(self, request):
+        return Response(200 if request.path == "/healthz" else 404, b"ok", "text/plain")
+
+
+@virtual
+async def test_health_check_of_a_proxy_does_not_hide_its_missing_route(caplog):
+    with pytest.raises(Unavailable, match="another server responds 404"):
+        await Client("http://proxy", transport=Ingress(), rng=Random(1)).create()
+    assert caplog.text.count("another server responds 404") == 1
