@@ -61,7 +61,8 @@ class LeaseBoard:
     """Maps an open file of `BOARD_BYTES`."""
 
     def __init__(self, descriptor: int) -> None:
-        self._memory = mmap.mmap(descriptor, BOARD_BYTES)
+        # A copy of the descriptor would stay open until a stopped worker is garbage collected.
+        self._memory = mmap.mmap(descriptor, BOARD_BYTES, trackfd=False)
         self.extensions = Page(self._memory, _MARK_BYTES)
         self.holdings = Page(self._memory, _MARK_BYTES + _PAGE_BYTES)
 

@@ -3,8 +3,10 @@
 import asyncio
 import json
 import math
+import os
 import threading
 import time
+from contextlib import suppress
 
 import pytest
 
@@ -25,6 +27,16 @@ def peer(kit):
 def board():
     with files.open_nameless(BOARD_BYTES) as file:
         return LeaseBoard(file.fileno())
+
+
+def test_a_board_keeps_no_descriptor_of_its_closed_file():
+    with files.open_nameless(BOARD_BYTES) as file:
+        board = LeaseBoard(file.fileno())
+        closed = os.fstat(file.fileno())
+    for descriptor in range(1_024):
+        with suppress(OSError):
+            assert not os.path.samestat(os.fstat(descriptor), closed)
+    assert board.withdrawn_ms == 0
 
 
 def test_a_page_has_only_whole_lines_of_its_latest_version(board):
