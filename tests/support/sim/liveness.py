@@ -119,7 +119,9 @@ class LivenessCheck(Client):
         for place in run.places.values():
             run.ask_snapshot(place)
         await asyncio.sleep(2)
-        run.network.snapshot_weight = run.plan.bytes_per_s // SNAPSHOT_BYTES_PER_S
+        # A packed backlog about triples the snapshot, whose transfer must fit within the bound.
+        bytes_per_s = SNAPSHOT_BYTES_PER_S * (3 if run.plan.packs else 1)
+        run.network.snapshot_weight = run.plan.bytes_per_s // bytes_per_s
         # It returns once a leader that is low on space has noticed that, and stepped down.
         run.loop.call_at_for(None, run.loop.time() + 3, behind.start)
 

@@ -8,8 +8,8 @@ from support.auth_nodes import ADMIN
 from support.raft_harness import virtual
 from timeball.client import NewJob
 from timeball.client.messages import After, NewStep
+from timeball.cluster.api.calls.consistency import CatchUp
 from timeball.cluster.raft.core.follower import Follower
-from timeball.cluster.services.node import Services
 
 __all__ = ["history_nodes"]
 
@@ -92,12 +92,13 @@ async def test_read_that_began_before_the_state_was_unloaded_gets_503(
     history_nodes, forced_packing, monkeypatch
 ):
     nodes = history_nodes("abc", keep=1_000)
+
+    async def slow(catch_up):
+        if catch_up._state.max_budget:
+            await nodes.wait(lambda: catch_up._state.is_unloaded)
+
+    monkeypatch.setattr(CatchUp, "wait", slow)
     node, _, _ = await left_behind(nodes, monkeypatch)
-
-    async def slow(_services):
-        await nodes.wait(lambda: node.group.state.is_unloaded)
-
-    monkeypatch.setattr(Services, "wait_until_caught_up", slow)
     listing = asyncio.create_task(nodes.ask(ADMIN, "GET", "/v1/jobs", node=node.me.name))
     await asyncio.sleep(0.1)
     nodes.heal()
