@@ -85,8 +85,16 @@ class PendingIndex(StateObserver):
     def size(self) -> int:
         return self._entry_bytes + 8 * len(self._jobs) + _CHANGED_BYTES * len(self._changed)
 
+    def _max_bytes(self) -> int:
+        return min(MAX_BYTES, self._state.memory.limit // BUDGET_SHARE)
+
     def _is_full(self) -> bool:
-        return self.size >= min(MAX_BYTES, self._state.memory.limit // BUDGET_SHARE)
+        return self.size >= self._max_bytes()
+
+    def _cannot_hold(self, jobs: int) -> bool:
+        """Only a complete index is of use. The older jobs may be smaller, so this has a margin."""
+        indexed = len(self._jobs)
+        return indexed > _SPARE_JOBS and self.size * jobs > 2 * self._max_bytes() * indexed
 
     def on_installed(self, index: int) -> None:  # noqa: ARG002
         """Drop the index, because any job may have changed."""
@@ -131,7 +139,7 @@ class PendingIndex(StateObserver):
         unfinished = len(state.pending) + state.packed.count + len(state.leased)
         if len(self._jobs) > 2 * unfinished + _SPARE_JOBS:
             self.clear()
-        while not self._is_full():
+        while not (self._is_full() or self._cannot_hold(unfinished)):
             if self._changed:
                 yield self._add(self._take_changed())
             elif self._gap is not None:

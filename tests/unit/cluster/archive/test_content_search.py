@@ -289,3 +289,21 @@ async def test_search_that_finds_nothing_suggests_the_syntax_that_was_meant(hist
         assert await found(client, meant) == [job.execution_id]
     for typed in ("Jane Doe", "order=7", '"order 7"', "7 8", "id:7", "task:other"):
         assert (await client.search_page(typed)).suggestion is None
+
+
+@virtual
+async def test_index_of_unfinished_jobs_is_given_up_early_if_it_cannot_hold_them(
+    history_nodes, monkeypatch
+):
+    monkeypatch.setattr(pending, "_SPARE_JOBS", 100)
+    monkeypatch.setattr(pending, "_STEP_JOBS", 32)
+    monkeypatch.setattr(pending, "MAX_BYTES", 12_000)
+    nodes = history_nodes()
+    client = await nodes.ready()
+    jobs = [
+        NewJob(queue="mail", payload=call(user=n, seat=n + 5_000), schedule=LATER)
+        for n in range(1_000)
+    ]
+    created = await client.create_many(jobs)
+    assert await found(client, "user=7") == [created[7].execution_id]
+    assert 0 < nodes.nodes["a"].group.services.pending_index.size < 8_000
