@@ -51,5 +51,5 @@ def export_state(
                 if continued is None:
                     yield encoder.end()
                 return
-            yield encoder.frame(STATE, chunk, count_jobs(chunk))
+            yield encoder.frame(STATE, chunk, count_jobs(chunk)) if chunk else b""
     raise StateReplaced

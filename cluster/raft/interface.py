@@ -57,7 +57,10 @@ class Stats(msgspec.Struct):
 
 
 class Dump(Protocol):
-    """An iterator over the chunks of a snapshot. Each step takes bounded time."""
+    """An iterator over the chunks of a snapshot. Each step takes bounded time.
+
+    So if the state has changed much meanwhile, a step may give b"", which is no chunk.
+    """
 
     def __iter__(self) -> Iterator[bytes]: ...
 

@@ -279,7 +279,7 @@ class Pair:
         for dump, chunks, expected in list(self.dumps):
             chunks += [chunk for _ in range(3) if (chunk := next(dump, None))]
             if len(chunks) >= len(expected):
-                assert [*chunks, *dump] == expected
+                assert [*chunks, *filter(None, dump)] == expected
                 self.dumps.remove((dump, chunks, expected))
                 self.seen["snapshots"] += 1
 

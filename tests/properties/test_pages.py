@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from timeball.cluster.state.indexes.pages import STORED_RECORDS, Pages
+from timeball.cluster.state.indexes.pages import NO_PAGE, STORED_RECORDS, Pages
 
 KEY = 3
 WIDTH = 5
@@ -62,7 +62,7 @@ def test_pages_agree_with_a_dict_and_readers_see_no_later_change(seed, has_tails
         assert pages.count_between(start, end) == sum(start <= key < end for key in model)
         for reader, read, expected in list(readers):
             if (page := next(reader, None)) is not None:
-                read.append(page)
+                read += [] if page == NO_PAGE else [page]
                 continue
             assert read == expected
             readers.remove((reader, read, expected))

@@ -311,7 +311,8 @@ class Snapshotter:
                 if chunk is None:
                     writing.seal()
                     return
-                writing.add(chunk)
+                if chunk:
+                    writing.add(chunk)
                 if engine.clock() >= until:
                     break
             ended = engine.clock()

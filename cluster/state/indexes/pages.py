@@ -20,6 +20,9 @@ type StoredPage = tuple[bytes, bytes, bytes]
 
 STORED_RECORDS: Final = 128
 """The records in each page of a snapshot, except the last."""
+NO_PAGE: Final = (b"", b"", b"")
+"""What a reader returns after a step in which it has mostly passed records that are newer."""
+_MAX_READS: Final = 8
 _MAX_RECORDS: Final = 192
 _MIN_RECORDS: Final = 48
 
@@ -260,7 +263,11 @@ class PageReader:
         return self
 
     def __next__(self) -> StoredPage:
+        reads = 0
         while self._rest.count < STORED_RECORDS and self._next is not None:
+            if reads == _MAX_READS:
+                return NO_PAGE
+            reads += 1
             self._rest = self._rest.followed_by(self._read_from(self._next))
         rest = self._rest
         if not rest.count:

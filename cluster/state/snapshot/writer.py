@@ -34,7 +34,7 @@ from timeball.cluster.state.indexes.idempotency_keys import (
     KeyName,
     MergedKey,
 )
-from timeball.cluster.state.indexes.pages import PageReader
+from timeball.cluster.state.indexes.pages import NO_PAGE, PageReader
 from timeball.cluster.state.indexes.workflows import WorkflowsView
 from timeball.cluster.state.model.counts import ConfiguredQueue, QueueCounts
 from timeball.cluster.state.model.records import NO_EXECUTIONS, Execution, Job, Runs
@@ -180,7 +180,7 @@ def _sections_after_jobs(
 def _encoded(by_kind: _Sections) -> Iterator[tuple[int, bytes]]:
     for kind in sorted(by_kind):
         for record in by_kind[kind]:
-            yield kind, _encode(record)
+            yield kind, b"" if record == NO_PAGE else _encode(record)
 
 
 class SnapshotWriter(ChangeListener):
@@ -342,6 +342,9 @@ class SnapshotWriter(ChangeListener):
         yield self._header
         counts = dict.fromkeys(self._kinds, 0)
         for batch in _batches(self._sections()):
+            if batch is None:
+                yield b""
+                continue
             for kind, records in batch.items():
                 counts[kind] += len(records)
                 data = b"".join(records)
@@ -425,11 +428,17 @@ def _merged(numbers: list[int], kept: Mapping[int, bytes]) -> list[int]:
     return sorted(numbers + gone) if gone else numbers
 
 
-def _batches(records: Iterable[tuple[int, bytes]]) -> Iterator[dict[int, list[bytes]]]:
-    """Group records into bounded batches by kind. Lower kinds come first: higher ones need them."""
+def _batches(records: Iterable[tuple[int, bytes]]) -> Iterator[dict[int, list[bytes]] | None]:
+    """Group records into bounded batches by kind. Lower kinds come first: higher ones need them.
+
+    An empty record stands for work without a result. It gives None, and ends no batch.
+    """
     batch: dict[int, list[bytes]] = {}
     count = size = 0
     for kind, record in records:
+        if not record:
+            yield None
+            continue
         batch.setdefault(kind, []).append(record)
         count += 1
         size += len(record)

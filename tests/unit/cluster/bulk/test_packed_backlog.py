@@ -5,7 +5,7 @@ import io
 import random
 from contextlib import suppress
 from datetime import UTC, datetime
-from itertools import batched
+from itertools import batched, cycle
 
 import pytest
 from msgspec.structs import force_setattr, replace
@@ -14,12 +14,13 @@ from support.raft_harness import virtual
 from timeball.client import NewJob
 from timeball.client.messages import After
 from timeball.cluster.api.endpoints import bulk as bulk_endpoints
+from timeball.cluster.backup.restore import load_backup
 from timeball.cluster.dispatch.config import PACKING
 from timeball.cluster.history import memory
 from timeball.cluster.history.erasing import matches
 from timeball.cluster.search import pending
 from timeball.cluster.state.indexes import packed_jobs
-from timeball.cluster.state.indexes.pages import Pages
+from timeball.cluster.state.indexes.pages import NO_PAGE, PageReader, Pages
 
 
 @pytest.fixture(autouse=True)
@@ -182,3 +183,22 @@ async def test_a_slow_node_answers_a_search_and_a_count_in_time(history_nodes, m
     assert (await client.preview_bulk("cancel", args={"user": 0})).matched == 1
     found = [one async for one in client.search_executions(args={"user": 0}, state="unfinished")]
     assert [one.execution_id for one in found] == [created[0].execution_id]
+
+
+@virtual
+async def test_a_snapshot_and_a_backup_leave_out_their_empty_steps(history_nodes, monkeypatch):
+    read = PageReader.__next__
+    turns = cycle([True, False])
+    with suppress(TypeError):  # the compiled class cannot be changed
+        monkeypatch.setattr(PageReader, "__next__", lambda x: NO_PAGE if next(turns) else read(x))
+    nodes = history_nodes("a", keep=1_000)
+    client = await nodes.ready()
+    await asyncio.sleep(5)
+    await client.create_many([reminder(user) for user in range(300)])
+    assert await packed_on_all(nodes) == 300
+    backup = io.BytesIO()
+    await client.backup(backup, values=False)
+    assert load_backup(io.BytesIO(backup.getvalue()))[1].packed.count == 300
+    await client.take_snapshot()
+    await asyncio.sleep(5)
+    assert (await nodes.serving()).group.consensus.stats.snapshots_taken == 1

@@ -80,7 +80,7 @@ def test_a_repair_of_log_time_does_not_copy_the_pages_for_a_snapshot_in_progress
     log.now_ms -= DAY_MS
     log.apply(op.RewindLogTime(log.now_ms))
     assert log.machine.packed.by_id.readers
-    assert list(dump) == expected
+    assert list(filter(None, dump)) == expected
 
 
 def test_reading_a_packed_job_returns_a_copy_without_a_cycle_and_changes_nothing(log):
@@ -315,3 +315,14 @@ def test_a_snapshot_from_before_its_level_had_the_sections_for_packing_loads(log
     twin = StateMachine()
     twin.load([*chunks, msgspec.msgpack.encode((kind, counts[:-7]))])
     assert twin.digest() == log.machine.digest()
+
+
+def test_a_snapshot_passes_the_jobs_that_were_packed_after_its_start_in_many_steps(log):
+    packed(log, 200)
+    expected = list(log.machine.dump())
+    dump = log.machine.dump()
+    for _ in range(5):
+        packed(log, 2_000)
+    steps = list(dump)
+    assert [chunk for chunk in steps if chunk] == expected
+    assert len(steps) >= len(expected) + 10
