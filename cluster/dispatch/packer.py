@@ -214,6 +214,7 @@ class Packer:
         if result.exception() is not None and not self._closed:
             self._context.instruments.proposal_failed("packing", 1)
             self._is_behind = False
+            return  # another would fail too, so it waits for the next entry or check
         self.wake()
 
 
