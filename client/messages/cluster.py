@@ -58,7 +58,7 @@ class MemberView(Answer, frozen=True, kw_only=True):
     http: str
     votes: bool
     progress: JoinProgress | None = None
-    """None for a member that votes."""
+    """None for a member that votes, unless it is getting a snapshot."""
 
 
 class Membership(Answer, frozen=True, kw_only=True):
@@ -96,7 +96,7 @@ class NodeView(Answer, frozen=True):
     votes: bool = True
     """False from when it is added until it has caught up."""
     progress: JoinProgress | None = None
-    """How far it has caught up, if it does not vote. Only the leader knows this."""
+    """How far it has caught up, if it is new or gets a snapshot. Only the leader knows this."""
     uses_old_addresses: bool = False
     """True from when it is moved until it is restarted with its new addresses."""
     compacted_index: int = 0

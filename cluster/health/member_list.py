@@ -160,12 +160,14 @@ class MemberList(Observer):
         return (used.raft, used.http) != (stored.raft, stored.http)
 
     def progress(self, peer: PeerStatus | None) -> JoinProgress | None:
-        """Return how far a member without a vote has caught up. Only the leader knows."""
-        if peer is None or self._replica.role != "leader" or self.votes(peer.name):
+        """Return how far a new member, or one that gets a snapshot, is. Only the leader knows."""
+        if peer is None or self._replica.role != "leader":
+            return None
+        if self.votes(peer.name) and not (peer.connected and peer.snapshot_share is not None):
             return None
         if peer.waiting_for == "connection" or not peer.connected:
             return JoinProgress(stage="connecting")
-        obstacle = self.health.promotion_obstacle(peer.name)
+        obstacle = None if self.votes(peer.name) else self.health.promotion_obstacle(peer.name)
         if obstacle and (peer.waiting_for is None or self.health.address_failure(peer.name)):
             return JoinProgress(stage="connecting", obstacle=obstacle)
         if peer.snapshot_share is not None:

@@ -86,9 +86,14 @@ def _show_status(cli: CliContext, digest: bool, read_options: dict[str, Any]) ->
         raise click.exceptions.Exit(health.EXIT_DEGRADED)
 
 
+def _votes(node: NodeView) -> bool:
+    """A member with an empty disk has no vote until it has caught up."""
+    return node.votes and node.standing not in ("blank", "joining")
+
+
 def _with_progress(cli: CliContext, view: ClusterView) -> ClusterView:
     """Add the progress of new nodes, which only the leader knows, if the leader responds."""
-    if not view.leader or all(node.votes or node.progress for node in view.nodes):
+    if not view.leader or all(_votes(node) or node.progress for node in view.nodes):
         return view
     try:
         progress = {one.name: one.progress for one in cli.call(Client.members).members}
@@ -261,7 +266,7 @@ def _nodes_table(node: NodeView) -> output.Row:
         "url": node.http_url,
         "role": node.role,
         "status": node.standing,
-        "votes": node.votes and node.standing not in ("blank", "joining"),
+        "votes": _votes(node),
         "connected": node.connected,
         "log index": node.match_index,
         "last contact ms": node.last_contact_ms,

@@ -18,6 +18,7 @@ from timeball.cluster.backup.restore import load_backup
 from timeball.cluster.dispatch.config import PACKING
 from timeball.cluster.history import memory
 from timeball.cluster.history.erasing import matches
+from timeball.cluster.raft.core.follower import Follower
 from timeball.cluster.search import pending
 from timeball.cluster.state.indexes import packed_jobs
 from timeball.cluster.state.indexes.pages import NO_PAGE, PageReader, Pages
@@ -202,3 +203,26 @@ async def test_a_snapshot_and_a_backup_leave_out_their_empty_steps(history_nodes
     await client.take_snapshot()
     await asyncio.sleep(5)
     assert (await nodes.serving()).group.consensus.stats.snapshots_taken == 1
+
+
+@virtual
+async def test_a_wiped_member_shows_how_much_of_the_snapshot_it_has(history_nodes, monkeypatch):
+    nodes = history_nodes("abc", keep=1_000)
+    client = await nodes.ready()
+    await nodes.run(20)
+    leader = await nodes.serving()
+    wiped = next(name for name in "abc" if name != leader.me.name)
+    nodes.wipe(wiped)
+    await nodes.compact()
+
+    async def stages():
+        await asyncio.sleep(5)
+        return {
+            one.name: one.progress.stage for one in (await client.members()).members if one.progress
+        }
+
+    with monkeypatch.context() as slow:
+        slow.setattr(Follower, "_on_chunk", lambda *_: None)
+        await nodes.start(wiped)
+        assert await stages() == {wiped: "snapshot"}
+    assert await stages() == {}
