@@ -24,7 +24,7 @@ _KEY_BYTES: Final = 200
 """About what an idempotency key takes as an object."""
 _MAX_GROUPS: Final = 20_000
 _SHORT_PART: Final = 4
-"""Packing hurries once unfinished objects take the budget divided by this."""
+"""Packing hurries while it is behind, or unfinished objects take the budget divided by this."""
 _HURRIED_STEPS: Final = 4
 _SWEPT_STEPS: Final = 4
 """A key is examined much faster than it is packed."""
@@ -98,13 +98,14 @@ class Packer:
 
     def _tick(self) -> None:
         self._timer = None
+        was_behind = self._is_behind
         self._is_behind = False
         try:
             # Creates fill many entries while one step is committed, so a step may have to grow.
             objects = len(self._state.pending) * (JOB_BYTES + EXECUTION_BYTES)
             objects += self._state.keys.windowed * _KEY_BYTES
             is_short = objects > self._state.memory.limit // _SHORT_PART
-            steps = _HURRIED_STEPS if is_short else 1
+            steps = _HURRIED_STEPS if was_behind or is_short else 1
             if self._has_many_jobs():
                 self._pack_jobs(steps)
             if self._has_many_keys():

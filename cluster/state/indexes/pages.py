@@ -23,6 +23,8 @@ STORED_RECORDS: Final = 128
 NO_PAGE: Final = (b"", b"", b"")
 """What a reader returns after a step in which it has mostly passed records that are newer."""
 _MAX_READS: Final = 8
+_AFTER: Final = b"\xff" * 256
+"""With a key before it, this sorts after the key's head, and before the next key."""
 _MAX_RECORDS: Final = 192
 _MIN_RECORDS: Final = 48
 
@@ -254,6 +256,9 @@ class PageReader:
         self._source = source
         self._next: bytes | None = b""
         """The lowest key that has yet to be read; None at the end."""
+        last = source.pages[-1]
+        self._end = last.head(last.count - 1)[: source.key_width] + _AFTER if last.count else b""
+        """No key was this high. Most new records are, and so need no saving."""
         self._rest = _Page(source.width, b"", b"", b"")
         """What was read, but not returned yet."""
         self._former = Pages(source.key_width, source.key_width, has_tails=True)
@@ -286,7 +291,7 @@ class PageReader:
     def keep(self, key: bytes, record: bytes) -> None:
         """Save a record that is about to change, if it has yet to be read."""
         start = self._next
-        if start is not None and key >= start and self._former.get(key) is None:
+        if start is not None and start <= key < self._end and self._former.get(key) is None:
             self._former.add(key, record)
 
     def _read_from(self, start: bytes) -> _Page:
@@ -294,16 +299,17 @@ class PageReader:
         source = self._source
         number = source.number_of(start)
         page = source.pages[number]
-        end = source.bounds[number + 1] if number + 1 < len(source.bounds) else None
+        end = self._end
+        if number + 1 < len(source.bounds):
+            end = min(end, source.bounds[number + 1])
         changed = self._former.heads_from(b"", STORED_RECORDS + 1)
         # A drained backlog leaves one page in place of millions of records.
-        if len(changed) > STORED_RECORDS and (end is None or changed[-1] < end):
+        if len(changed) > STORED_RECORDS and changed[-1] < end:
             end = changed[-1]
-        self._next = end
-        last = page.count if end is None else page.count_below(end)
-        page = page.part(page.count_below(start), last)
+        self._next = end if end < self._end else None
+        page = page.part(page.count_below(start), page.count_below(end))
         for key in changed:
-            if end is not None and key >= end:
+            if key >= end:
                 break
             former = self._former.pop(key)
             assert former is not None

@@ -275,3 +275,14 @@ async def test_keys_are_packed_and_an_idle_leader_sweeps_them_after_their_window
     assert (keys.windowed, keys.packed.by_digest.count) == (0, 3_000)
     await world.pass_ms(4_000)
     assert keys.size == 0
+
+
+async def test_a_packer_that_is_behind_hurries_long_before_memory_is_short(world):
+    """A process keeps the memory of the objects that have piled up."""
+    await lead(world, packing=replace(SMALL, step=50))
+    await world.write(op.SetBudget(Budget(200 * 2**20)))
+    await world.create(*[replace(JOB, delay_ms=HOUR_MS)] * 4_000)
+    entries = world.commit.index
+    await world.pass_ms(3_000)
+    assert world.state.packed.count == 4_000
+    assert world.commit.index - entries < 30

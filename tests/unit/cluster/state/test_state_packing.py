@@ -319,10 +319,19 @@ def test_a_snapshot_from_before_its_level_had_the_sections_for_packing_loads(log
 
 def test_a_snapshot_passes_the_jobs_that_were_packed_after_its_start_in_many_steps(log):
     packed(log, 200)
+    packed(log, 200, queue="other")  # its line follows those that are added below
     expected = list(log.machine.dump())
     dump = log.machine.dump()
     for _ in range(5):
         packed(log, 2_000)
     steps = list(dump)
     assert [chunk for chunk in steps if chunk] == expected
-    assert len(steps) >= len(expected) + 10
+    assert len(steps) >= len(expected) + 5
+
+
+def test_a_snapshot_does_not_follow_the_jobs_that_are_packed_behind_its_last(log):
+    packed(log, 200)
+    expected = list(log.machine.dump())
+    dump = log.machine.dump()
+    packed(log, 4_000)
+    assert list(dump) == expected
