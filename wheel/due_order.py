@@ -106,6 +106,9 @@ class DueOrder:
         """Note that one of the entries has become stale. Drop those once they are the majority."""
         self.size -= 1
         heap = self._heap
+        # Only metrics may ever ask for the first, and would then pop all since the last scrape.
+        while heap and heap[0][3].owner is None:
+            heappop(heap)
         stored = len(self._sorted) if heap is None else len(self._sorted) + len(heap)
         # A rebuild then follows at least as many removals as it keeps entries, so each costs O(1).
         if stored > 2 * self.size + _STALE_ENTRIES_ALLOWED:

@@ -26,6 +26,7 @@ YOUNG_TO_MIDDLE = 50
 MIDDLE_TO_OLD = 100_000
 """The thresholds of the three generations."""
 ITEMS_PER_COLLECTION = 100_000
+_CHECKS_PER_COUNT: Final = 10
 _WANTED: Final = (65_536, 10_240)
 """The second value is the most that macOS may grant, regardless of its hard limit."""
 RESERVED_FILES: Final = 80
@@ -179,12 +180,18 @@ class GrowthCollector:
         self._count_items = count_items
         self._lowest = 0
         """The lowest count since the latest collection."""
+        self._checks = 0
 
     def check(self) -> None:
-        """Collect the young generations if the count has grown by `ITEMS_PER_COLLECTION`."""
+        """Collect the young generations if they, or the growth, have `ITEMS_PER_COLLECTION`."""
         count = self._count_items()
         self._lowest = min(self._lowest, count)
-        if count - self._lowest >= ITEMS_PER_COLLECTION:
+        self._checks += 1
+        young = 0
+        # Retries replace a backlog's objects by young ones, and that starts no collection either.
+        if count >= ITEMS_PER_COLLECTION and self._checks % _CHECKS_PER_COUNT == 0:
+            young = len(gc.get_objects(0)) + len(gc.get_objects(1))
+        if max(count - self._lowest, young) >= ITEMS_PER_COLLECTION:
             self._lowest = count
             gc.collect(1)
 

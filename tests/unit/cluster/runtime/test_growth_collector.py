@@ -72,3 +72,20 @@ async def test_node_collects_as_a_backlog_grows_is_loaded_and_comes_due(
         assert collections == [1, 1, 1]
     finally:
         await node._close()
+
+
+@pytest.mark.parametrize(("count", "expected"), [(99, []), (100, [1])])
+def test_a_large_backlog_that_is_only_replaced_starts_a_collection(
+    collections, monkeypatch, count, expected
+):
+    """Each retry frees as many objects as it makes, so neither Python nor the count notices it."""
+    young = {0: [], 1: []}
+    monkeypatch.setattr(gc, "get_objects", young.get)
+    collector = GrowthCollector(lambda: count)
+    collector.check()
+    collections.clear()
+    for size in (49, 50):
+        young.update({0: [None] * size, 1: [None] * 50})
+        for _ in range(10):
+            collector.check()
+    assert collections == expected
