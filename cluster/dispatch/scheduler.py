@@ -22,6 +22,7 @@ or await.
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
+from math import ceil
 from typing import Any, Final
 
 from timeball.cluster.dispatch.claims.early_claims import EarlyClaims
@@ -35,6 +36,7 @@ from timeball.cluster.dispatch.declines import Declines
 from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.last_resort import LastResort
 from timeball.cluster.dispatch.leases.tracker import HELD, LeaseTracker
+from timeball.cluster.dispatch.overdue_backlogs import PASSED_PER_LOADED, OverdueBacklogs
 from timeball.cluster.dispatch.packer import Packer
 from timeball.cluster.dispatch.paused_tenants import PausedTenants
 from timeball.cluster.dispatch.recurring.catchup import is_undecided
@@ -105,6 +107,7 @@ class Scheduler(SchedulerHooks):
         the last step.
         """
         self._to_load: deque[Iterator[Item]] = deque()
+        self._backlogs = OverdueBacklogs(context.settings.step)
         self._undecided: dict[Job, Execution] = {}
         """Due occurrences that wait for the catch-up decision."""
         self._wakeup: Handle | None = None
@@ -172,7 +175,8 @@ class Scheduler(SchedulerHooks):
         return self._has_steps_left() or self._firing_to_ms is not None
 
     def _has_steps_left(self) -> bool:
-        return bool(self._to_load or self._to_refile or self.tenants.swept)
+        is_loading = self._to_load or self._backlogs.set_aside
+        return bool(is_loading or self._to_refile or self.tenants.swept)
 
     def count_items(self) -> int:
         """Count container items, by which the node paces its garbage collection.
@@ -207,6 +211,7 @@ class Scheduler(SchedulerHooks):
         self.last_resort.close()
         self.leases.close()  # a former leader expires no lease: the next one times them again
         self._to_load.clear()
+        self._backlogs.set_aside.clear()
         self._to_refile.clear()
         self._places.clear()
         self.ready.clear()
@@ -655,13 +660,19 @@ class Scheduler(SchedulerHooks):
 
     def _load(self, now_ms: int, monotonic_ms: int) -> None:
         """Load up to one step of the queued records."""
+        if not self._has_steps_left():
+            return
         room = self._settings.step
-        while self._to_load and room:
+        backlogs = self._backlogs
+        while self._to_load and room > 0:
             records = list(islice(self._to_load[0], room))
             if not records:
                 self._to_load.popleft()
-            room -= len(records)
-            self._adopt(records, now_ms, monotonic_ms)
+            kept = [one for one in records if not backlogs.sets_aside(one, now_ms)]
+            room -= len(kept) + ceil((len(records) - len(kept)) / PASSED_PER_LOADED)
+            self._adopt(kept, now_ms, monotonic_ms)
+        if not self._to_load:
+            self._adopt(backlogs.take(room), now_ms, monotonic_ms)
 
     def _adopt(self, records: Iterable[Item], now_ms: int, monotonic_ms: int) -> None:
         """Start tracking records from an earlier leader or from a newly loaded bucket.

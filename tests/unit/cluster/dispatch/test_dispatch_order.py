@@ -9,6 +9,7 @@ import pytest
 
 from support.fair_order import KEYLESS_SHARE, Due, FairOrder
 from timeball.cluster.dispatch.claims.gatekeeper import RECHECK_MS, RESERVATION_MS
+from timeball.cluster.dispatch.claims.queue_limits import QueueLimits
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.definitions import Batch, Options
 from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
@@ -262,6 +263,26 @@ async def test_new_leader_does_not_make_claims_wait_for_the_whole_backlog(world)
     world.dispatcher = world._new_dispatcher(step=10)
     world.dispatcher.start(2)
     assert [one.priority for one in await run(world, 2)] == [0, 9]
+
+
+@pytest.mark.parametrize("other", [job(queue="mail"), job(task="mail")], ids=["queue", "task"])
+async def test_new_leader_loads_other_work_before_most_of_a_backlog(world, other, monkeypatch):
+    backlog = ids_of(await world.create(*[job()] * 600))
+    await world.pass_ms(1_000)
+    (late,) = ids_of(await world.create(other))
+    await world.lose_leadership()
+    loaded = []
+    push = QueueLimits.push
+
+    def noting(limits, executions):
+        loaded.extend(one.job.id for one in executions)
+        push(limits, executions)
+
+    world.dispatcher = world._new_dispatcher(step=10)
+    monkeypatch.setattr(QueueLimits, "push", noting)
+    world.dispatcher.start(2)
+    await world.pass_ms(100)
+    assert loaded == [*backlog[:10], late, *backlog[10:]]
 
 
 @pytest.mark.parametrize("options", [{}, {"limits": API}, {"concurrency_key": "k"}])
