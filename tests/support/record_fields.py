@@ -127,7 +127,8 @@ NOT_IN_SNAPSHOTS = fields(
     Workflows="views stopping ended_runs _oldest",
     QueueCounts="leased_by_key leased_to_workflows idle key_size",
     PackedJobs="was_used is_applying looked_up changed",
-    Line="known_first_ms model",  # `name` has the settings, and `test_packing_model` tries each
+    # `name` has the settings of `model`, and `test_packing_model` tries each.
+    Line="known_first_ms counted_due counted_until_ms model",
     RecurringJobs="_bounds defined changes",
     TaskDeclarations="changes",
     Declarations="_by_module",
