@@ -109,7 +109,10 @@ class Pipeline(AsyncExitStack):
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, *arguments),
             cwd=self.directory,
-            env=key.environment(self.urls) | variables | {"PYTHONDONTWRITEBYTECODE": "1"},
+            # The Makefile sets PYTHONSAFEPATH, under which a script cannot import `tasks`.
+            env=key.environment(self.urls)
+            | variables
+            | {"PYTHONSAFEPATH": "", "PYTHONDONTWRITEBYTECODE": "1"},
         )
         self.push_async_callback(process.wait)
         self.callback(lambda: process.returncode is None and process.kill())
