@@ -94,8 +94,12 @@ def respond(connection: Connection, message: object) -> None:
 async def run(virtual: VirtualTime, executions: int, meter: Callable[[], int]) -> int:
     """Run the executions, and return how far `meter` has advanced."""
     leader = ScriptedLeader(virtual.now_ms, executions)
-    # The watchdog's thread wakes in real time, so it would cost more on a slower machine.
-    with patch.object(AsyncPool, "connect", leader.connect), patch.object(Watchdog, "start"):
+    # The watchdog and a timerfd wake in real time, so they would cost more on a slower machine.
+    with (
+        patch.object(AsyncPool, "connect", leader.connect),
+        patch.object(Watchdog, "start"),
+        patch("timeball.client.worker.upcoming.HAS_TIMERFD", False),
+    ):
         async with (
             Client("http://127.0.0.1:1") as client,
             Worker(client, tasks=[nothing]) as worker,
