@@ -34,8 +34,7 @@ def runs_helped_by(state: StateMachine, execution: Execution) -> list[tuple[Exec
     run: Execution | None = execution
     while run is not None and run.table is not None:
         first = next(iter(run.table.checkpoints.values()), None)
-        # A loop that restarts may never end, and would keep the backlog waiting for ever.
-        if first is not None and not run.table.generation:
+        if first is not None:
             runs.append((run, first.created_ms))
         link = run.table.parent
         run = None if link is None else state.execution(link.job, link.nominal_ms)

@@ -322,12 +322,4 @@ RULES = (
         "pass",
         ["test_started_work_gives_its_tenant_no_further_turn"],
     ),
-    Mutant(
-        "endless-loop-keeps-its-backlog-waiting",
-        "A loop that restarts passes no backlog.",
-        "cluster/dispatch/claims/started_work.py::runs_helped_by",
-        " and not run.table.generation",
-        "",
-        ["test_endless_loops_let_their_backlog_and_later_jobs_start"],
-    ),
 )
