@@ -102,12 +102,12 @@ RULES = (
         [NO_SKIP],
     ),
     Mutant(
-        "backfill-ignores-at-once",
-        "At most `at_once` backfilled runs are active.",
+        "backfill-at-once-loses-its-order",
+        "Only the first `at_once` of the backfilled runs may begin.",
         f"{LINES}::_waits_in_own_line",
         "is_ahead(last, run, level)",
         "False",
-        ["test_at_once_runs_that_many_beside_the_schedule"],
+        ["test_only_the_first_runs_of_at_once_wait_for_a_worker"],
     ),
     Mutant(
         "backfilled-time-stays-the-latest",

@@ -211,6 +211,15 @@ async def test_at_once_runs_that_many_beside_the_schedule(timeball_cluster):
     assert (sorted(hours), most) == ([*range(-7, 0), *range(1, 12)], 4)
 
 
+async def test_only_the_first_runs_of_at_once_wait_for_a_worker(timeball_cluster):
+    client = timeball_cluster.client()
+    job = (await client.put_job("sync", schedule=Cron("@hourly"))).job_id
+    runs = await client.backfill_job(job, start=START - 5 * HOUR, until=START - HOUR, at_once=3)
+    await timeball_cluster.advance(minutes=1)
+    ready = timeball_cluster._node.group.dispatcher.ready_depth("default")
+    assert (len(runs.created), ready) == (5, 3)
+
+
 async def test_repeat_does_not_take_the_id_of_a_scheduled_time(timeball_cluster):
     client = timeball_cluster.client()
     job = (await client.put_job("sync", schedule=Cron("@hourly"))).job_id
