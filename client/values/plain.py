@@ -608,6 +608,22 @@ def apply_hints(
             raise ValueError(f"the type hint {hint} does not match the value") from None
 
 
+def is_standard_hint(name: str) -> bool:
+    """Return whether a hint names a standard type, which needs none of the application's code."""
+    is_scalar = name.removeprefix(CHOICE) in _SCALARS or name in _BYTES_AS
+    return is_scalar or name in _CONTAINERS
+
+
+def fits_hint(text: str, name: str) -> bool:
+    """Return whether a hint can be applied to a text. That of an application's class is trusted."""
+    if is_standard_hint(name) or name.startswith(surrogates.HINT):
+        try:
+            retyped(text, name.removeprefix(CHOICE), {})
+        except LookupError, TypeError, ValueError:
+            return False
+    return True
+
+
 def retyped(value: Any, name: str, choices: Mapping[str, type]) -> Any:
     """Return a decoded value with the type that a hint names."""
     if name in _SCALARS:

@@ -13,6 +13,7 @@ import msgspec
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import SMALL_VALUE_BYTES, STORED_MARK, clip, is_reference
+from timeball.client.values.plain import fits_hint
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.search.arguments import django_call
@@ -66,13 +67,14 @@ def with_arguments(payload: Any, changed: Mapping[str, Any], removed: Sequence[s
     else:
         new = _edited(old, changed, removed)
     edited = {**payload, "args": new}
-    # A hint is a type's name and the path to a value. One whose value is gone is dropped.
+    # A hint is a type's name and the path to a value. It goes if that is gone or no longer fits.
     if isinstance(hints := payload.get("types"), list):
         moves = _Moves()
         edited["types"] = [
             [hint[0], *path]
             for hint in hints
-            if isinstance(hint, list) and (path := moves.follow(hint[1:], old, new))
+            if isinstance(hint, list) and hint[1:]
+            if (path := moves.follow(str(hint[0]), hint[1:], old, new))
         ]
     return edited
 
@@ -134,9 +136,12 @@ class _Moves:
         self._steps: dict[int, dict[Any, tuple[Any, Any, Any] | None] | None] = {}
         """By the id of an old container: for each step, the new step and the old and new part."""
 
-    def follow(self, path: list[Any], old: Any, new: Any) -> list[Any] | None:
+    def follow(self, name: str, path: list[Any], old: Any, new: Any) -> list[Any] | None:
         """Return a hint's path in the new value; None if its part is gone or of another kind."""
         if type(old) is not type(new) or (is_reference(old) and old != new):
+            return None
+        # Such as a date that has become "yesterday", which is then a plain text.
+        if isinstance(new, str) and new != old and not path and not fits_hint(new, name):
             return None
         if old is new or not path or not isinstance(old, dict | list):
             return path
@@ -149,7 +154,7 @@ class _Moves:
             return path  # a field that travels under another name
         if (found := steps[path[0]]) is None:
             return None
-        rest = self.follow(path[1:], *found[1:])
+        rest = self.follow(name, path[1:], *found[1:])
         return None if rest is None else [found[0], *rest]
 
 

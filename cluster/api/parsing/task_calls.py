@@ -22,6 +22,7 @@ from timeball.client.definitions.named_limits import Limit
 from timeball.client.definitions.sensitive import Masker, whole_strings
 from timeball.client.errors import Conflict, InvalidRequest
 from timeball.client.messages import LimitUse, TaskDefinition, TaskLimit, clip, is_reference
+from timeball.client.values.plain import is_standard_hint
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.parsing.task_arguments import ArgumentSchema, Reading, refuse
 from timeball.cluster.api.parsing.tasks import called_task
@@ -138,13 +139,19 @@ def check_edit(state: StateMachine, job: Job, payload: Any, changed: Collection[
 
     The values that the edit keeps are not judged: the task's code may have encoded them.
     """
+    task = _declaration(state, job, payload)
+    if task is not None and isinstance(args := payload.get("args", {}), dict):
+        hints = [hint for hint in payload.get("types") or () if isinstance(hint, list)]
+        typed = {hint[1] for hint in hints if not is_standard_hint(str(hint[0]))}
+        check_arguments(task, args, unchecked=typed | args.keys() - set(changed))
+
+
+def _declaration(state: StateMachine, job: Job, payload: Any) -> TaskDeclaration | None:
+    """Return the task that a job calls with a payload."""
     declared = state.declarations.tasks.named(called_task(payload))
     # The workers of a queue that callers choose at run time do not declare its tasks.
     of_app = (one for one in declared.values() if one.app and one.app == job.options.app)
-    task = declared.get(job.queue) or next(of_app, None)
-    if task is not None and isinstance(args := payload.get("args", {}), dict):
-        typed = {hint[1] for hint in payload.get("types") or () if isinstance(hint, list)}
-        check_arguments(task, args, unchecked=typed | args.keys() - set(changed))
+    return declared.get(job.queue) or next(of_app, None)
 
 
 def check_arguments(
@@ -299,24 +306,39 @@ def _tenant(definition: TaskDefinition, args: _KeyValues) -> str:
         raise InvalidRequest.at(f"args.{definition.tenant_from}", str(error)) from None
 
 
-def tenant_of_call(task: TaskDeclaration | None, payload: bytes) -> str:
-    """Return the tenant that a task takes from a stored call; "" if the cluster cannot tell."""
-    with suppress(ValueError, InvalidRequest):  # its schema is invalid, or they do not fit it
-        if task is not None and _compiled(task.definition)[0].tenant_from:
-            definition, schema = _compiled(task.definition)
-            call = msgspec.msgpack.decode(payload)
-            args = call.get("args", {}) if called_task(call) else None
-            if isinstance(args, dict) and not django_call(args):
-                return _tenant(definition, _key_values(definition, schema, args, args))
-    return ""
+def tenant_of_call(task: TaskDeclaration | None, payload: bytes) -> str | None:
+    """Return the tenant that a task takes from a stored call; None if the cluster cannot tell."""
+    try:
+        return _tenant_in(task, msgspec.msgpack.decode(payload))
+    except ValueError, InvalidRequest:
+        return None
+
+
+def _tenant_in(task: TaskDeclaration | None, call: Any) -> str | None:
+    """Like `tenant_of_call`, but raises InvalidRequest for a value that cannot be a tenant."""
+    args = call.get("args", {}) if called_task(call) else None
+    if task is None or not isinstance(args, dict) or django_call(args) or is_reference(args):
+        return None
+    try:
+        definition, schema = _compiled(task.definition)
+        if not definition.tenant_from:
+            return None
+        values = _key_values(definition, schema, args, args)
+    except ValueError, InvalidRequest:  # its schema is invalid, or they do not fit it
+        return None
+    return _tenant(definition, values)
 
 
 def tenant_after_edit(state: StateMachine, job: Job, payload: Any) -> str:
     """Return the tenant of a job with a new payload. One that its caller has stated stays."""
-    task = state.declarations.tasks.named(called_task(payload)).get(job.queue)
-    if job.tenant not in ("", tenant_of_call(task, job.payload)):
+    task = _declaration(state, job, payload)
+    former = tenant_of_call(task, job.payload)
+    if job.tenant not in ("", former):
         return job.tenant
-    return tenant_of_call(task, pack_value(payload, "payload")) or job.tenant
+    if former is None:  # only the task's code may be able to read such a value
+        return tenant_of_call(task, pack_value(payload, "payload")) or ""
+    tenant = _tenant_in(task, payload)
+    return job.tenant if tenant in (None, former) else tenant or ""
 
 
 def _batch_key(definition: TaskDefinition, args: _KeyValues) -> str:

@@ -1,6 +1,7 @@
 """Running a job again, with edited arguments."""
 
-from datetime import UTC, datetime
+from collections.abc import Sequence
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from typing import Any
 
@@ -8,6 +9,8 @@ import msgspec
 import pytest
 
 from timeball.client import Conflict, Debounce, Every, InvalidRequest, Retry, Worker, Workflow, task
+from timeball.client.messages import TaskDeclarations
+from timeball.client.tasks.declarations import task_declarations
 from timeball.client.testing import VirtualCluster
 
 MOMENT = datetime(2030, 1, 2, tzinfo=UTC)
@@ -68,6 +71,10 @@ async def test_binary_values_survive_an_edit_of_their_json_form(client):
     [
         (Decimal("1.5"), "2.5", Decimal("2.5")),
         (Decimal("1.5"), None, None),
+        (Decimal("1.5"), "many", "many"),
+        (date(2030, 1, 2), "yesterday", "yesterday"),
+        ((date(2030, 1, 2), b"a"), ["2030-01-03", "?"], (date(2030, 1, 3), "?")),
+        ("half \ud83d", "no", "no"),
         (["a", Decimal(1), b"\xff"], ["/w==", "1"], [b"\xff", Decimal(1)]),
         ({"a": Decimal(1), "b": (1, 2)}, {"b": [1, 2, 3]}, {"b": (1, 2, 3)}),
     ],
@@ -78,6 +85,21 @@ async def test_type_hints_follow_the_edited_values(client, before, edit, after):
         await job.result()
         copy = await client.rerun(job.job_id, {"value": edit})
         assert (await client.wait(copy.execution_id)).result == repr((after, b"kept"))
+
+
+async def test_an_edit_of_a_value_with_a_hint_is_checked_like_a_new_job(client):
+    @task(name="total")
+    async def total(numbers: Sequence[int], day: date | str = "") -> str:
+        return repr((numbers, day))
+
+    async with Worker(client, tasks=[total]):
+        await client.declare_tasks(TaskDeclarations(tuple(task_declarations([total]))))
+        job = await total.submit(client, (1, 2), date(2030, 1, 2))
+        await job.result()
+        with pytest.raises(InvalidRequest, match="numbers"):
+            await client.rerun(job.job_id, {"numbers": ["one"]})
+        copy = await client.rerun(job.job_id, {"numbers": [3], "day": "today"})
+        assert (await client.wait(copy.execution_id)).result == repr(((3,), "today"))
 
 
 async def test_a_copy_of_a_django_task_has_a_result_of_its_own(client):

@@ -5,6 +5,7 @@ import enum
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import timedelta
+from typing import Any
 from uuid import UUID
 
 import pytest
@@ -289,6 +290,36 @@ async def test_tenants_take_turns_unless_a_job_has_a_partition_key():
             claimed = await client.claim(queue=queue, worker="w", max_executions=150)
             order = [one.tenant for one in claimed.executions]
             assert order == (sorted(tenants * 3, key=tenants.index) if key else tenants * 3)
+
+
+@pytest.mark.parametrize("queue", ["default", "chosen"])
+async def test_edit_gives_the_tenant_of_a_new_job_with_those_arguments(queue):
+    app = App("crm", tenant="org_id")
+
+    @app.task(name="work")
+    async def work(org_id: Any = None, size: int = 0) -> None: ...
+
+    async with VirtualCluster() as cluster, app.running():
+        client = cluster.client()
+
+        async def tenant_of(job):
+            return (await client.job(job.job_id)).tenant
+
+        later = work.with_options(queue=queue, delay=HOUR)
+        job = await later.aenqueue(7)
+        shared = await later.with_options(tenant=None).aenqueue(7)
+        for one in (job, shared):
+            await client.cancel(one.job_id)
+        for value, tenant in ((None, None), ("", None), (8, "8")):
+            assert await tenant_of(await client.rerun(job.job_id, {"org_id": value})) == tenant
+        assert await tenant_of(await client.rerun(job.job_id, remove=["org_id"])) is None
+        assert await tenant_of(await client.rerun(job.job_id, {"size": 1})) == "7"
+        assert await tenant_of(await client.rerun(shared.job_id, {"size": 1})) is None
+        with pytest.raises(InvalidRequest, match="a tenant is a str"):
+            await client.rerun(job.job_id, {"org_id": [7]})
+        waiting = await later.aenqueue(7)
+        await client.update_job(waiting.job_id, payload=work.envelope(None))
+        assert await tenant_of(waiting) is None
 
 
 async def test_reaction_rerun_and_continuation_keep_the_tenant():
