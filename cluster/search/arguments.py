@@ -220,6 +220,20 @@ def _masked(payload: dict[str, Any], mask: object) -> dict[str, Any]:
     return {**payload, "args": args}
 
 
+def sensitive_values(packed: bytes) -> dict[str, bytes]:
+    """Return the sensitive arguments of a marked payload, each encoded."""
+    payload = outline_of(packed) if b"sensitive" in packed else None
+    if type(payload) is not dict:
+        return {}
+    names = _listed_names(payload)
+    args = payload.get("args") if _is_call(payload) else payload
+    if call := django_call(args):
+        args = call["kwargs"]
+    if type(args) is not dict:  # then all of it is masked
+        return {name: _encode(args) for name in sorted(names)}
+    return {name: _encode(value) for name, value in args.items() if name in names}
+
+
 def masked_payload(packed: bytes) -> bytes:
     """Return a stored payload with `MASK` in place of each sensitive argument."""
     if b"sensitive" not in packed:  # most payloads need not be decoded
