@@ -2,7 +2,8 @@
 
 The buckets are loaded oldest first, and loading a job costs some twenty times as much as passing
 it. So only the first jobs of each task are loaded in their turn. The rest are set aside, in their
-order, until the buckets have been read.
+order, until the buckets have been read. Their queues then take turns, so that a small backlog does
+not wait for a large one.
 """
 
 # Compiled with mypyc.
@@ -24,28 +25,42 @@ class OverdueBacklogs:
         """How many of a task are loaded in their turn."""
         self._counts: dict[tuple[str, str], int] = {}
         """By queue and task."""
-        self.set_aside: Final[deque[Execution]] = deque()
+        self.set_aside: Final[dict[tuple[str, bool], deque[Execution]]] = {}
+        """By queue, and whether they have `hold_key`. No value is empty."""
 
     def sets_aside(self, record: Execution | Job, now_ms: int) -> bool:
         """Keep a record for later if it belongs to a backlog, and return whether it does."""
         if not isinstance(record, Execution) or record.due_ms > now_ms:
             return False
         job = record.job
-        # The order of a key, and a schedule's catch-up, are decided once the buckets are read.
-        is_needed = job.recurrence is not None or job.options.concurrency_key
-        if is_needed or record.state is not _SCHEDULED:
+        # A schedule's catch-up is decided once the buckets are read.
+        if job.recurrence is not None or record.state is not _SCHEDULED:
             return False
         task = job.queue, job.options.task
         count = self._counts.get(task, 0)
         if count < self._first:
             self._counts[task] = count + 1
             return False
-        self.set_aside.append(record)
+        name = job.queue, bool(job.options.hold_key)
+        backlog = self.set_aside.get(name)
+        if backlog is None:
+            backlog = self.set_aside[name] = deque()
+        backlog.append(record)
         return True
+
+    def ordered_queues(self) -> set[str]:
+        """Return the queues in which the first job of a held key may be among them."""
+        return {queue for queue, is_ordered in self.set_aside if is_ordered}
 
     def take(self, most: int) -> list[Execution]:
         """Return the next of them. Call it only when the buckets have been read."""
-        taken = [self.set_aside.popleft() for _ in range(min(most, len(self.set_aside)))]
+        taken: list[Execution] = []
+        while self.set_aside and len(taken) < most:
+            name = next(iter(self.set_aside))
+            backlog = self.set_aside.pop(name)
+            taken += [backlog.popleft() for _ in range(min(most - len(taken), len(backlog)))]
+            if backlog:
+                self.set_aside[name] = backlog
         if not self.set_aside:
             self._counts.clear()
         return taken

@@ -673,6 +673,7 @@ class Scheduler(SchedulerHooks):
             self._adopt(kept, now_ms, monotonic_ms)
         if not self._to_load:
             self._adopt(backlogs.take(room), now_ms, monotonic_ms)
+        self.limits.order.set_incomplete(backlogs.ordered_queues())
 
     def _adopt(self, records: Iterable[Item], now_ms: int, monotonic_ms: int) -> None:
         """Start tracking records from an earlier leader or from a newly loaded bucket.

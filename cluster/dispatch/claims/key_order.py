@@ -21,13 +21,18 @@ _Place = tuple[int, int, int, int, int]
 class KeyOrder:
     """The due executions with `hold_key` that neither hold nor borrow their key."""
 
-    def __init__(self, key_changed: Callable[[str, str], None]) -> None:
-        """`key_changed` is called with a queue and a key whose first execution may now start."""
+    def __init__(self, key_changed: Callable[[str, str | None], None]) -> None:
+        """`key_changed` is called with a queue and a key whose first execution may now start.
+
+        None stands for all keys of the queue.
+        """
         self._key_changed = key_changed
         self._lines: dict[_Key, list[_Place]] = {}
         self.places: dict[Execution, tuple[_Key, _Place]] = {}
         self.is_loaded = False
         """False while a new leader may not know the first execution of a key."""
+        self._incomplete: set[str] = set()
+        """The queues in which it may not know that even then; see `overdue_backlogs`."""
 
     def add(self, execution: Execution) -> None:
         """Put a due execution with `hold_key` in the line of its key."""
@@ -63,10 +68,17 @@ class KeyOrder:
             return False
         key, place = self.places[execution]
         # A new leader loads due jobs in steps, and an earlier job of the key may be yet to come.
-        return not self.is_loaded or self._lines[key][0] != place
+        return not self.is_loaded or key[0] in self._incomplete or self._lines[key][0] != place
+
+    def set_incomplete(self, queues: set[str]) -> None:
+        """Note the queues whose due executions with `hold_key` are partly set aside."""
+        completed = self._incomplete - queues
+        self._incomplete = queues
+        for queue in sorted(completed):
+            self._key_changed(queue, None)
 
     def finish_loading(self) -> None:
-        """Note that all due executions have been added."""
+        """Note that all due executions have been added or set aside."""
         self.is_loaded = True
         for key in self._lines:
             self._key_changed(*key)

@@ -265,11 +265,8 @@ async def test_new_leader_does_not_make_claims_wait_for_the_whole_backlog(world)
     assert [one.priority for one in await run(world, 2)] == [0, 9]
 
 
-@pytest.mark.parametrize("other", [job(queue="mail"), job(task="mail")], ids=["queue", "task"])
-async def test_new_leader_loads_other_work_before_most_of_a_backlog(world, other, monkeypatch):
-    backlog = ids_of(await world.create(*[job()] * 600))
-    await world.pass_ms(1_000)
-    (late,) = ids_of(await world.create(other))
+async def loaded_by_new_leader(world, monkeypatch):
+    """Return the ids of the due jobs in the order in which it loads them, ten in a step."""
     await world.lose_leadership()
     loaded = []
     push = QueueLimits.push
@@ -282,7 +279,41 @@ async def test_new_leader_loads_other_work_before_most_of_a_backlog(world, other
     monkeypatch.setattr(QueueLimits, "push", noting)
     world.dispatcher.start(2)
     await world.pass_ms(100)
-    assert loaded == [*backlog[:10], late, *backlog[10:]]
+    return loaded
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"concurrency_key": "k"}, {"concurrency_key": "k", "hold_key": True}]
+)
+@pytest.mark.parametrize("other", [job(queue="mail"), job(task="mail")], ids=["queue", "task"])
+async def test_new_leader_loads_other_work_before_most_of_a_backlog(
+    world, other, options, monkeypatch
+):
+    backlog = ids_of(await world.create(*[job(**options)] * 600))
+    await world.pass_ms(1_000)
+    (late,) = ids_of(await world.create(other))
+    assert await loaded_by_new_leader(world, monkeypatch) == [*backlog[:10], late, *backlog[10:]]
+
+
+async def test_new_leader_loads_a_small_backlog_beside_a_large_one(world, monkeypatch):
+    await world.create(*[job()] * 600)
+    await world.pass_ms(1_000)
+    small = await world.create(*[job(queue="mail", concurrency_key="k", hold_key=True)] * 30)
+    assert set(ids_of(small)) < set((await loaded_by_new_leader(world, monkeypatch))[:70])
+
+
+async def test_new_leader_starts_no_ordered_job_before_one_that_it_has_set_aside(world):
+    await world.create(*[job(task="a", concurrency_key="flood", hold_key=True)] * 600)
+    ordered = [job(task=task, concurrency_key="k", hold_key=True) for task in "ab"]
+    first, _ = ids_of(await world.create(*ordered))
+    await world.lose_leadership()
+    world.dispatcher = world._new_dispatcher(step=2)
+    world.dispatcher.start(2)
+    claims = [world.start_claim(wait_ms=1_000) for _ in range(3)]
+    await world.pass_ms(2_000)
+    started = [lease.execution.job for claim in claims for lease in claim.result()]
+    assert sorted(keys_of(started)) == ["flood", "k"]
+    assert first in [one.id for one in started]
 
 
 @pytest.mark.parametrize("options", [{}, {"limits": API}, {"concurrency_key": "k"}])
