@@ -4,9 +4,10 @@ No worker has seen the arguments of a job that is due later. So their names are 
 task's declaration, which is that of the active version.
 """
 
+import asyncio
 from collections.abc import AsyncIterator
 from functools import cache, partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -15,6 +16,7 @@ from timeball.cluster.dispatch.claims.lanes import Needs
 from timeball.cluster.dispatch.claims.needs import UNLIKE_TAG
 from timeball.cluster.dispatch.claims.ready import ReadyWork
 from timeball.cluster.dispatch.claims.roster import Roster
+from timeball.cluster.runtime.eager_task import shielded
 from timeball.cluster.search.arguments import django_call, outline_of
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.indexes.listings import listing_key
@@ -43,9 +45,18 @@ class Leftovers:
 
 type ByVersion = dict[str, dict[str, Leftovers]]
 """By version and queue."""
-# A result holds only for its roster, and is dropped when a change of the workers replaces that.
-_scans: WeakKeyDictionary[Roster, tuple[int, dict[str, Leftovers]]] = WeakKeyDictionary()
-"""Until when the latest result for a roster is reused, and that result by version."""
+
+
+class _Scan(NamedTuple):
+    """Requests share it, and it outlasts them: with millions of jobs, the first ones time out."""
+
+    reused_until_ms: int
+    task: asyncio.Task[dict[str, dict[str, Leftovers]]]
+    """Its result is by queue and version."""
+
+
+# A scan holds only for its rosters, and is dropped when a change of the workers replaces those.
+_scans: WeakKeyDictionary[Roster, _Scan] = WeakKeyDictionary()
 
 
 async def find_leftovers(services: Services) -> ByVersion:
@@ -55,13 +66,14 @@ async def find_leftovers(services: Services) -> ByVersion:
     state = services.state
     clock = scheduler.workers.monotonic_ms
     rosters = {queue: x for queue, x in scheduler.ready.rosters.items() if x.replaced}
-    if any(one not in _scans or _scans[one][0] <= clock() for one in rosters.values()):
-        scanned = await _scan(services, scheduler.ready, rosters)
+    if any(one not in _scans or _scans[one].reused_until_ms <= clock() for one in rosters.values()):
         until_ms = clock() + state.backlog // _REUSED_FROM * 1_000
-        _scans.update({one: (until_ms, scanned[queue]) for queue, one in rosters.items()})
+        task = asyncio.create_task(_scan(services, scheduler.ready, rosters))
+        _scans.update(dict.fromkeys(rosters.values(), _Scan(until_ms, task)))
     found: ByVersion = {}
     for queue, roster in rosters.items():
-        for version, leftovers in _scans[roster][1].items():
+        scanned = await shielded(_scans[roster].task)
+        for version, leftovers in scanned[queue].items():
             found.setdefault(version, {})[queue] = leftovers
     return found
 
