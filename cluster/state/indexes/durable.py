@@ -3,7 +3,7 @@
 # Compiled with mypyc.
 
 from heapq import heappush
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from timeball.cluster.state.indexes.key_holders import KeyHolders
 from timeball.cluster.state.indexes.memory import MemoryAccount
@@ -11,8 +11,11 @@ from timeball.cluster.state.model.counts import discard_from, remove_from
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.schema.api_keys import Scope
 from timeball.cluster.state.schema.definitions import NewJob
-from timeball.cluster.state.schema.durable import Activity, CheckpointKind, Message
+from timeball.cluster.state.schema.durable import Activity, Checkpoint, CheckpointKind, Message
 from timeball.cluster.state.schema.requests import AwaitedReply, awaited_by
+
+NO_TIME: Final = -1
+"""The `awaited_ms` of a call that waits for a certain execution."""
 
 
 class Need(NamedTuple):
@@ -70,7 +73,10 @@ class DurableIndex:
         """By queue. No value is empty."""
         self.waiters: dict[int, set[Execution]] = {}
         """By job id, the executions that wait for it. Some may have dropped that wait."""
-        self._awaited: dict[Execution, set[int]] = {}
+        self._calls: dict[int, dict[int, dict[tuple[Execution, str], None]]] = {}
+        """The same with the names of their calls, by job id and `awaited_ms`."""
+        self._awaited: dict[Execution, dict[int, dict[tuple[int, str], None]]] = {}
+        """The `awaited_ms` and the name of each of those calls, by waiter and job id."""
         self.askers: dict[tuple[int, str], set[tuple[Execution, AwaitedReply]]] = {}
         """The keys of `ExecutionTable.requests` with their executions, by job and request id."""
         self.awaiting: dict[int, dict[str, dict[Execution, None]]] = {}
@@ -116,8 +122,8 @@ class DurableIndex:
         # An idle lease has given up its place, so it uses none of its lender's.
         if execution.state is not ExecutionState.SCHEDULED and table.activity is not Activity.IDLE:
             self.keys.add_lease(execution)
-        for job_id in table.awaited.values():
-            self.add_waiter(execution, job_id)
+        for name in table.awaited:
+            self.add_wait(execution, table.checkpoints[name])
         for key in table.requests:
             self.add_asker(execution, key)
         self.add_pinned(execution)
@@ -183,23 +189,41 @@ class DurableIndex:
                 return True
         return False
 
-    def add_waiter(self, waiter: Execution, job_id: int) -> None:
+    def add_wait(self, waiter: Execution, call: Checkpoint) -> None:
         """Record that an unfinished execution waits for a job that is not its child."""
+        assert call.awaited is not None
+        job_id = call.awaited.job
+        time_ms = awaited_ms(call)
         self.waiters.setdefault(job_id, set()).add(waiter)
-        self._awaited.setdefault(waiter, set()).add(job_id)
+        self._calls.setdefault(job_id, {}).setdefault(time_ms, {})[waiter, call.name] = None
+        self._awaited.setdefault(waiter, {}).setdefault(job_id, {})[time_ms, call.name] = None
 
-    def discard_waiter(self, waiter: Execution, job_id: int) -> None:
+    def waits_for(self, job_id: int, times: list[int] | None) -> list[tuple[Execution, str, int]]:
+        """Return the waiter, name and `awaited_ms` of each wait for a job, or for its `times`."""
+        by_time = self._calls.get(job_id, {})
+        found: list[tuple[Execution, str, int]] = []
+        for time_ms in list(by_time) if times is None else times:
+            found += [(waiter, name, time_ms) for waiter, name in by_time.get(time_ms, {})]
+        # Sorted, because a node that has loaded a snapshot has them in another order.
+        return sorted(found, key=lambda one: (one[0].job.id, one[0].nominal_ms, one[1]))
+
+    def discard_wait(self, waiter: Execution, job_id: int, name: str, time_ms: int) -> None:
+        """Undo `add_wait`."""
+        remove_from(self._calls[job_id], time_ms, (waiter, name))
+        remove_from(self._awaited[waiter], job_id, (time_ms, name))
+        if job_id in self._awaited[waiter]:
+            return
         self.waiters[job_id].remove(waiter)
         if not self.waiters[job_id]:
-            del self.waiters[job_id]
-        self._awaited[waiter].remove(job_id)
+            del self.waiters[job_id], self._calls[job_id]
         if not self._awaited[waiter]:
             del self._awaited[waiter]
 
     def forget_waits(self, waiter: Execution) -> None:
-        """Undo every `add_waiter` of an execution that ends or restarts."""
+        """Undo every `add_wait` of an execution that ends or restarts."""
         for job_id in list(self._awaited.get(waiter, ())):
-            self.discard_waiter(waiter, job_id)
+            for time_ms, name in list(self._awaited[waiter][job_id]):
+                self.discard_wait(waiter, job_id, name, time_ms)
 
     def add_pinned(self, execution: Execution) -> None:
         """List an unfinished execution under its version, if it has one."""
@@ -239,6 +263,11 @@ class DurableIndex:
             self.add_debt(execution, -table.debt)
             self.holders.pop(execution, None)
             table.overdraws = table.is_let_through = table.may_exceed_quotas = False
+
+
+def awaited_ms(call: Checkpoint) -> int:
+    """Return the time of a schedule that a call waits for, or `NO_TIME`."""
+    return NO_TIME if call.awaited_time is None else call.awaited_time.time_ms
 
 
 def _waits_for_message(execution: Execution) -> bool:

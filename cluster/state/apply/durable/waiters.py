@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from timeball.cluster.state.apply import waits
 from timeball.cluster.state.apply.budget import may_grow
 from timeball.cluster.state.apply.durable import backpressure, endings, overdraft, tables
+from timeball.cluster.state.indexes.durable import NO_TIME, awaited_ms
 from timeball.cluster.state.model.awaited_times import outcome_of_time
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
@@ -82,9 +83,8 @@ def waiting_instead(table: ExecutionTable, checkpoint: Checkpoint) -> Checkpoint
 
 def note_wait(store: Store, waiter: Execution, call: Checkpoint) -> None:
     """Index a wait that has just been stored."""
-    assert call.awaited is not None
     if call.status is CheckpointStatus.PENDING:
-        store.durable.add_waiter(waiter, call.awaited.job)
+        store.durable.add_wait(waiter, call)
     elif call.status is CheckpointStatus.FAILED:
         tables.table_of(store, waiter).recent_failures.append(call.name)
 
@@ -96,11 +96,10 @@ def execution_ended(store: Store, ended: Execution) -> None:
     index.forget_waits(ended)
     if job_id not in index.waiters:
         return
-    for waiter, call in _waits_for(store, job_id):
+    for waiter, call in _waits_for(store, job_id, [NO_TIME, time_of(ended)]):
         assert call.awaited is not None
         if call.awaited_time is not None:
-            if call.awaited_time.time_ms == time_of(ended):
-                _review(store, waiter, call, ended.job)
+            _review(store, waiter, call, ended.job)
         # A one-shot job may have been rescheduled, which changes its nominal time.
         elif ended.job.recurrence is None or call.awaited.nominal_ms == ended.nominal_ms:
             store.will_change(waiter)
@@ -125,21 +124,27 @@ def follow_move(store: Store, old: Job, new: Job, moves: Callable[[Execution], b
         store.will_change(waiter)
         awaited = replace(call.awaited, job=new.id)
         time = replace(call.awaited_time, schedule=new.recurrence.name)
-        tables.table_of(store, waiter).put(replace(call, awaited=awaited, awaited_time=time))
+        moved = replace(call, awaited=awaited, awaited_time=time)
+        tables.table_of(store, waiter).put(moved)
         store.recharge(waiter)
-        store.durable.add_waiter(waiter, new.id)
+        store.durable.add_wait(waiter, moved)
 
 
-def _waits_for(store: Store, job_id: int) -> Iterator[tuple[Execution, Checkpoint]]:
-    """Yield the pending calls that wait for a job, and forget the waiters that have none left."""
-    index = store.durable
-    # Sorted, because a node that has loaded a snapshot has them in another order.
-    for waiter in sorted(index.waiters.get(job_id, ()), key=lambda x: (x.job.id, x.nominal_ms)):
+def _waits_for(
+    store: Store, job_id: int, times: list[int] | None = None
+) -> Iterator[tuple[Execution, Checkpoint]]:
+    """Yield the pending calls that wait for a job, or for these of its times. Forget ended ones."""
+    for waiter, name, time_ms in store.durable.waits_for(job_id, times):
         table = tables.table_of(store, waiter)
-        for name in sorted(name for name, job in table.awaited.items() if job == job_id):
+        if _is_pending(table, name, job_id, time_ms):
             yield waiter, table.checkpoints[name]
-        if job_id not in table.awaited.values():
-            index.discard_waiter(waiter, job_id)
+        if not _is_pending(table, name, job_id, time_ms):
+            store.durable.discard_wait(waiter, job_id, name, time_ms)
+
+
+def _is_pending(table: ExecutionTable, name: str, job_id: int, time_ms: int) -> bool:
+    """A wait may have timed out, or have been dropped and its name used for another."""
+    return table.awaited.get(name) == job_id and awaited_ms(table.checkpoints[name]) == time_ms
 
 
 def _review(store: Store, waiter: Execution, call: Checkpoint, job: Job) -> None:
