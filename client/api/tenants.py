@@ -1,7 +1,7 @@
 """Client methods that list, pause and resume tenants."""
 
 from timeball.client.api import facts
-from timeball.client.api.base import BaseClient, segment
+from timeball.client.api.base import BaseClient, log_warnings, segment
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import (
     Consistency,
@@ -29,7 +29,10 @@ class TenantCalls(BaseClient):
     @facts.changes()
     async def pause_tenant(self, tenant: TenantValue) -> TenantChanged:
         """Start no job of a tenant in any queue, until `resume_tenant`. Running jobs go on."""
-        return await self._call(HttpCall("POST", _path(tenant, "pause"), TenantChanged))
+        call = HttpCall("POST", _path(tenant, "pause"), TenantChanged)
+        changed: TenantChanged = await self._call(call)
+        log_warnings(list(changed.warnings))
+        return changed
 
     @facts.changes()
     async def resume_tenant(self, tenant: TenantValue) -> TenantChanged:

@@ -25,15 +25,19 @@ class TenantView(Answer, frozen=True):
 
     tenant: str
     waiting: int
-    """Its executions that are due, and have no worker."""
+    """Its executions that are not running and have not ended, whether they are due or not."""
     running: int
     paused_at: str | None
+    due: int | None = None
+    """The part of `waiting` whose due time has come. Null from a node of release 0.25."""
 
 
 class TenantList(Answer, frozen=True):
     """The tenants with the most waiting executions, and those that are paused."""
 
     tenants: list[TenantView]
+    warnings: tuple[str, ...] = ()
+    """If the `tenant` that was asked for has no jobs: says so, with other spellings that have."""
 
 
 class TenantChanged(Answer, frozen=True):
@@ -41,6 +45,8 @@ class TenantChanged(Answer, frozen=True):
 
     tenant: str
     status: Literal["changed", "unchanged"]
+    warnings: tuple[str, ...] = ()
+    """After a pause of a tenant that has no jobs: says so, with other spellings that have."""
 
 
 def tenant_text(value: object) -> str:

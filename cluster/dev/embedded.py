@@ -182,11 +182,7 @@ class EmbeddedNode(Node):
             if now_ms < before_ms and _is_delayed(each):
                 self._delayed[each] = each.token, loop_ms + each.due_ms - before_ms
             elif each in delayed and each.token == delayed[each][0]:
-                # The state is changed outside the log, which is safe only without peers and a
-                # journal.
-                state.pending.discard(each.due_ms, each)
-                each.due_ms = now_ms + max(delayed[each][1] - loop_ms, 0)
-                state.pending.add(each.due_ms, each)
+                state.set_due_outside_log(each, now_ms + max(delayed[each][1] - loop_ms, 0))
         if now_ms > before_ms and archive is not None and state.oldest_finished(1):
             archive.postpone_expiry()
 

@@ -664,6 +664,12 @@ class StateMachine(StateReader):
     def is_held_by_tenant(self, execution: Execution) -> bool:
         return self._store.is_held_by_tenant(execution)
 
+    def set_due_outside_log(self, execution: Execution, due_ms: int) -> None:
+        """Move a scheduled execution. This is safe only without peers and without a journal."""
+        self._store.discard_pending(execution)
+        execution.due_ms = due_ms
+        self._store.add_pending(execution)
+
     def digest(self) -> str:
         """Return the BLAKE2b hash of a snapshot, in hex. Equal states have equal digests."""
         return writer.digest(self._store, SECTIONS)

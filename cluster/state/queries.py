@@ -157,6 +157,7 @@ class StateReader:
         """The reactions to endings that have no job yet."""
         self.pending = store.pending
         """Every scheduled execution by its due time, except those in `packed`."""
+        self.tenant_counts = store.tenant_counts
         self.packed = store.packed
         self.deadlines = store.deadlines
         """The executions that will be cancelled unless they end in time."""

@@ -41,6 +41,7 @@ from timeball.cluster.state.indexes.registries import (
     WorkerProfiles,
 )
 from timeball.cluster.state.indexes.rounds import Rounds
+from timeball.cluster.state.indexes.tenant_counts import TenantCounts
 from timeball.cluster.state.indexes.workflows import Workflows
 from timeball.cluster.state.model.counts import (
     ConfiguredQueue,
@@ -216,6 +217,7 @@ class Store:
         # Derived from the records:
         self.pending: TimeBuckets[Execution] = TimeBuckets(_BUCKET_MS)
         """The scheduled executions, except those in `packed`."""
+        self.tenant_counts = TenantCounts()
         self.timetables: TimeBuckets[Job] = TimeBuckets(_BUCKET_MS)
         self.leased: dict[int, Execution] = {}
         """Leased and running executions by token, that is, in the order of their grants."""
@@ -331,6 +333,34 @@ class Store:
         counts = self.queues[name] = QueueCounts(name)
         self.queue_names.add(name)
         return counts
+
+    def add_pending(self, execution: Execution) -> None:
+        """Index a scheduled execution by its due time."""
+        self.pending.add(execution.due_ms, execution)
+        if execution.job.tenant:
+            self.tenant_counts.add(execution, self.log_time_ms)
+
+    def discard_pending(self, execution: Execution) -> None:
+        """Undo `add_pending`. Call this before changing the due time."""
+        if self.pending.discard(execution.due_ms, execution) and execution.job.tenant:
+            self.tenant_counts.remove(execution)
+
+    def count_for_tenant(self, job: Job, one: int) -> None:
+        """Remove (-1) a job from `tenant_counts` before its queues change, or add it again (1)."""
+        if not job.tenant:
+            return
+        for execution in self.executions_of(job):
+            if execution.state is not ExecutionState.SCHEDULED:
+                continue
+            if one > 0:
+                self.tenant_counts.add(execution, self.log_time_ms)
+            else:
+                self.tenant_counts.remove(execution)
+
+    def set_tenant(self, job: Job, tenant: str) -> None:
+        self.count_for_tenant(job, -1)
+        job.tenant = tenant
+        self.count_for_tenant(job, 1)
 
     def key_limit(self, queue: str) -> int:
         """Return how many jobs with one concurrency key may run at once; 0 for no limit."""

@@ -129,6 +129,7 @@ NOT_IN_SNAPSHOTS = fields(
     PackedJobs="was_used is_applying looked_up changed",
     # `name` has the settings of `model`, and `test_packing_model` tries each.
     Line="known_first_ms counted_due counted_until_ms model",
+    TenantCounts="waiting delayed by_time",
     RecurringJobs="_bounds defined changes",
     TaskDeclarations="changes",
     Declarations="_by_module",

@@ -51,6 +51,7 @@ def _table(view: TenantView) -> output.Row:
     return {
         "tenant": view.tenant,
         "waiting": view.waiting,
+        "due": view.due,
         "running": view.running,
         "paused since": view.paused_at,
     }

@@ -18,8 +18,6 @@ from timeball.cluster.api.auth.permissions import Permission
 from timeball.cluster.api.encoding.handler_results import Handler
 from timeball.cluster.http.messages import NO_PARAMETERS
 
-MAX_PATH = 2_000
-
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Route:
@@ -120,8 +118,6 @@ class Router:
             if wanted in literal:
                 return literal[wanted], NO_PARAMETERS
             raise MethodNotAllowed.among(method, _with_head(literal))
-        if len(path) > MAX_PATH:
-            raise NotFound("the path is too long for any route")
         allowed: set[str] = set()
         # The path is split before it is decoded, so that a name can contain an escaped slash.
         given = path.split("/")

@@ -69,9 +69,9 @@ def merge(store: Store, execution: Execution, new: NewJob, policy: RetryPolicy) 
     assert options.debounce is not None
     # A snapshot in progress must save the record before it changes.
     store.will_change(execution)
-    store.pending.discard(execution.due_ms, execution)
+    store.discard_pending(execution)
     execution.due_ms = debounced_due_ms(options.debounce, job.created_ms, store.log_time_ms)
-    store.pending.add(execution.due_ms, execution)
+    store.add_pending(execution)
     store.touched.append(execution)
     counts = store.queues[job.queue]
     counts.count_options(job.options, -1)
@@ -80,7 +80,7 @@ def merge(store: Store, execution: Execution, new: NewJob, policy: RetryPolicy) 
     job.payload = new.payload
     job.retry = policy
     job.priority, job.partition_key = _placing(job, new)
-    job.tenant = new.tenant  # the digest covers it, but an edit may have changed it
+    store.set_tenant(job, new.tenant)  # the digest covers it, but an edit may have changed it
     job.timeout_ms = new.timeout_ms
     job.options = options
     # A repair of log time would otherwise restart the job's own delay in place of the debounce.

@@ -103,7 +103,7 @@ def add_execution(
             execution.table = ExecutionTable()
             execution.table.repeats_ms = repeats_ms
         add_live(recurrence, execution)
-    store.pending.add(execution.due_ms, execution)
+    store.add_pending(execution)
     counts = store.queues[job.queue]
     _charge_unfinished(store, execution, counts)
     counts.scheduled += 1
@@ -135,7 +135,7 @@ def _charge_unfinished(store: Store, execution: Execution, counts: QueueCounts) 
 def lease_execution(store: Store, execution: Execution, token: int) -> None:
     """Move a scheduled execution to leased. The caller adds the attempt with this token."""
     move(execution, _CLAIM, _LEASED)
-    store.pending.discard(execution.due_ms, execution)
+    store.discard_pending(execution)
     if execution.attempts_used:
         store.retrying.pop(execution, None)
     store.leased[token] = execution
@@ -181,7 +181,7 @@ def reschedule(store: Store, execution: Execution, event: TransitionEvent, due_m
     _leave(store, execution, counts)
     move(execution, event, _SCHEDULED)
     execution.due_ms = due_ms
-    store.pending.add(due_ms, execution)
+    store.add_pending(execution)
     if execution.attempts_used:
         store.retrying[execution] = None
     if keeps_key:
@@ -550,7 +550,7 @@ def _leave(store: Store, execution: Execution, counts: QueueCounts) -> None:
     """Take an execution out of the index of the state that it is about to leave."""
     state = execution.state
     if state is _SCHEDULED:
-        store.pending.discard(execution.due_ms, execution)
+        store.discard_pending(execution)
         store.retrying.pop(execution, None)
         counts.scheduled -= 1
         if execution.table is not None:  # it may be suspended, or keep its key

@@ -315,7 +315,7 @@ def _change_one_shot(
     ):
         return ChangeStatus.UNCHANGED
     store.will_change(execution)
-    store.pending.discard(execution.due_ms, execution)
+    store.discard_pending(execution)
     before_ms = execution.nominal_ms
     if nominal_ms != before_ms:  # the nominal time is part of the execution's identity
         store.events.of_execution(execution, EventKind.WITHDRAWN)
@@ -327,13 +327,13 @@ def _change_one_shot(
         if store.level >= feature_levels.TIME_REPAIR:
             # A repair of log time restarts a delay, but keeps an absolute time.
             job.delay_ms = change.delay_ms if change.delay_ms >= 0 else AT_INSTANT
-    store.pending.add(execution.due_ms, execution)
+    store.add_pending(execution)
     store.touched.append(execution)
     if nominal_ms != before_ms:
         store.events.of_execution(execution, EventKind.CREATED)
         start_deadline(store, execution)
     _define(store, job, definition, options)
-    job.tenant = _tenant(job, change)
+    store.set_tenant(job, _tenant(job, change))
     store.recharge_job(job)
     if expires_by(execution, max(execution.due_ms, store.log_time_ms)):
         skip_as_expired(store, execution, TransitionEvent.SKIP)
@@ -371,7 +371,7 @@ def _change_recurring(
     has_new_steps = options.workflow != job.options.workflow
     begin_recording(job, store.level, store.log_time_ms)
     _define(store, job, definition, options)
-    job.tenant = _tenant(job, change)
+    store.set_tenant(job, _tenant(job, change))
     store.unplan(job)
     if replanned:
         _replan(store, job, recurrence, timetable)
@@ -444,7 +444,9 @@ def _define(store: Store, job: Job, definition: Definition, options: Options) ->
     job.timeout_ms = definition.timeout_ms
     store.recurring.count_home(job, -1)
     former_ms = job.options.deadline_ms
+    store.count_for_tenant(job, -1)
     job.options = options
+    store.count_for_tenant(job, 1)
     store.recurring.count_home(job, 1)
     store.index_pause(job)
     if options.deadline_ms != former_ms:

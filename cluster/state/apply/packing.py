@@ -122,7 +122,7 @@ def _charge(store: Store, line: Line, size: int) -> None:
 
 def _pack(store: Store, line: Line, execution: Execution) -> None:
     store.will_change(execution)
-    store.pending.discard(execution.due_ms, execution)
+    store.discard_pending(execution)
     store.refund(execution)
     store.jobs.remove(execution.job)
     size = line.counted_bytes()
@@ -142,7 +142,7 @@ def _unpack(store: Store, job_id: int) -> Execution | None:
         store.dump.leave_out(job_id)  # a snapshot in progress has it in its pages
     execution.job.executions = execution
     store.jobs.add(execution.job)
-    store.pending.add(execution.due_ms, execution)
+    store.add_pending(execution)
     _charge(store, line, -size)
     store.charge(execution)
     store.packed.out[job_id] = line

@@ -53,6 +53,9 @@ def rewind_log_time(store: Store, operation: RewindLogTime) -> int:
         # This follows the steps above, which need the wrong creation time to recognise delays.
         job.rewind(now_ms)
         restore_pause(store, job)
+        # It may no longer be due.
+        store.count_for_tenant(job, -1)
+        store.count_for_tenant(job, 1)
     forget_skipped(store, forgotten, reopened)
     for ended in store.finished:
         ended.finished_ms = min(ended.finished_ms, now_ms)
@@ -80,8 +83,9 @@ def _rewind_execution(store: Store, execution: Execution, from_ms: int) -> None:
         if execution.table is not None and execution.table.cleanup is not None:
             due_ms = min(due_ms, now_ms + execution.table.cleanup.timeout_ms)
         if execution.state is ExecutionState.SCHEDULED and due_ms != execution.due_ms:
-            store.pending.discard(execution.due_ms, execution)
-            store.pending.add(due_ms, execution)
+            store.discard_pending(execution)
+            execution.due_ms = due_ms
+            store.add_pending(execution)
             store.touched.append(execution)
         execution.due_ms = due_ms
     options = job.options

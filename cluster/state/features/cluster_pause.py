@@ -42,9 +42,9 @@ def _postpone_cleanups(store: Store) -> None:
             # Its deadline counts from `cancelled_ms`, so that is what moves.
             table.cleanup = replace(table.cleanup, cancelled_ms=store.log_time_ms - used_ms)
             if waits_for_deadline:
-                store.pending.discard(execution.due_ms, execution)
+                store.discard_pending(execution)
                 execution.due_ms = table.cleanup.deadline_ms
-                store.pending.add(execution.due_ms, execution)
+                store.add_pending(execution)
             store.touched.append(execution)
 
 

@@ -120,6 +120,7 @@ def _count(store: Store, counts: QueueCounts, job: Job, one: int) -> None:
     live = list(job.recurrence.live.values())
     counts.jobs += one
     counts.count_options(job.options, one)
+    store.count_for_tenant(job, one)
     counts.size += one * (job.recurrence.size + sum(run.size for run in live))
     counts.total_created += one * len(live)
     counts.suspended += one * sum(run.suspended for run in live)

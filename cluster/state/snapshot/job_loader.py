@@ -200,7 +200,7 @@ class JobLoader:
         counts = store.queues[execution.job.queue]
         state = execution.state
         if state is _SCHEDULED:
-            store.pending.add(execution.due_ms, execution)
+            store.add_pending(execution)
             if execution.attempts_used:
                 store.retrying[execution] = None
             counts.scheduled += 1

@@ -381,7 +381,7 @@ def dismantle(store: Store) -> Iterator[None]:
         for entry in store.jobs.entries_of(shard):
             for job in store.jobs.jobs_of(entry):
                 for execution in store.executions_of(job):
-                    store.pending.discard(execution.due_ms, execution)
+                    store.discard_pending(execution)
                     store.deadlines.discard(execution)
                 job.executions = NO_EXECUTIONS
                 if job.recurrence is not None:

@@ -189,6 +189,6 @@ def _is_addressed(execution: Execution | None) -> bool:
 
 def _set_due(store: Store, execution: Execution, due_ms: int) -> None:
     # `pending` is indexed by the due time.
-    store.pending.discard(execution.due_ms, execution)
+    store.discard_pending(execution)
     execution.due_ms = due_ms
-    store.pending.add(due_ms, execution)
+    store.add_pending(execution)

@@ -100,9 +100,9 @@ def settle_if_due(store: Store, execution: Execution, checkpoint: Checkpoint) ->
 def wake(store: Store, execution: Execution) -> None:
     """Make a suspended execution due now."""
     end_suspension(store, execution)
-    store.pending.discard(execution.due_ms, execution)
+    store.discard_pending(execution)
     execution.due_ms = min(execution.due_ms, store.log_time_ms)
-    store.pending.add(execution.due_ms, execution)
+    store.add_pending(execution)
     store.touched.append(execution)
     # A schedule's line is ordered by due time too, so another run may now be its first.
     first = first_in_line(execution.job, store.level)

@@ -53,12 +53,12 @@ def run_now(store: Store, execution: Execution, why: str) -> str:
         return "" if changed.status is ChangeStatus.CHANGED else obstacles.STATE_CHANGED
     if execution.suspended:  # a snooze
         wake(store, execution)
-    store.pending.discard(execution.due_ms, execution)
+    store.discard_pending(execution)
     # A merge may have made a debounced job due before the time to which it was once moved.
     is_debounced = job.options.debounce is not None and store.level >= DEBOUNCED_RUN_NOW
     earliest_ms = 0 if is_debounced else execution.nominal_ms
     execution.due_ms = min(execution.due_ms, max(store.log_time_ms, earliest_ms))
-    store.pending.add(execution.due_ms, execution)
+    store.add_pending(execution)
     store.touched.append(execution)
     if not execution.token:
         start_deadline(store, execution)
@@ -92,11 +92,11 @@ def move(store: Store, execution: Execution, queue: str, why: str) -> str:
     if budget.capacity_refusal_of_all(store, 0, [queue], [(queue, requires)] if requires else []):
         return obstacles.NO_ROOM
     # The cluster does not grow, so the job is not counted twice.
-    store.pending.discard(execution.due_ms, execution)
+    store.discard_pending(execution)
     store.memory.jobs -= execution.size
     refusal = budget.refusal(store, queue, 1, execution.size)
     store.memory.jobs += execution.size
-    store.pending.add(execution.due_ms, execution)
+    store.add_pending(execution)
     if refusal is not None:
         return obstacles.NO_ROOM
     packing.stop_counting(store, job)  # its line must not outlast the old queue
@@ -118,7 +118,9 @@ def move(store: Store, execution: Execution, queue: str, why: str) -> str:
     store.durable.discard_paused(execution)
     store.durable.discard_parked(execution)
     store.key_costs.discard(execution)
+    store.count_for_tenant(job, -1)
     job.queue = target.name
+    store.count_for_tenant(job, 1)
     store.charge_key(execution, target)
     if execution.suspended:
         store.durable.add_awaiting(execution)

@@ -2,13 +2,13 @@
 
 import { actionButton, caveat } from "../components/actions.js";
 import { field, filterForm } from "../components/forms.js";
-import { empty, loaded, PageHeader } from "../components/layout.js";
+import { empty, loaded, notice, PageHeader } from "../components/layout.js";
 import { table } from "../components/table.js";
+import { tenantLink } from "../components/tenants.js";
 import { badge, tally } from "../components/values.js";
-import { get, path, send } from "../lib/api.js";
+import { get, messageOf, path, send } from "../lib/api.js";
 import { html } from "../lib/html.js";
 import { usePoll } from "../lib/polling.js";
-import { href } from "../lib/router.js";
 import { canOnCluster } from "../lib/session.js";
 
 /** @param {import("../lib/router.js").Route} route */
@@ -19,27 +19,32 @@ export function TenantsPage({ query: { tenant } }) {
   /** @param {Api.TenantList} list */
   function rows({ tenants }) {
     if (tenants.length) return tenantTable(tenants);
-    return tenant ? tenantTable([{ tenant, waiting: 0, running: 0, paused_at: null }]) : none;
+    if (!tenant) return none;
+    return tenantTable([{ tenant, waiting: 0, due: 0, running: 0, paused_at: null }]);
   }
   return html`
     <${PageHeader} title="Tenants" />
     ${filterForm(field("Find a tenant", "tenant", tenant))}
+    ${polled.data?.warnings?.map((text) => notice("warning", `${messageOf(text)}.`))}
     <div class="card">${loaded(polled, rows)}</div>`;
 }
 
 /** @param {Api.TenantView[]} tenants */
 function tenantTable(tenants) {
   return table("Tenants", tenants, (one) => one.tenant, [
-    {
-      title: "Tenant",
-      kind: "fill",
-      cell: ({ tenant }) => html`<a href=${href("executions", "", { tenant })}>${tenant}</a>`,
-    },
-    { title: "State", cell: (one) => badge(one.paused_at ? "paused" : "active") },
+    { title: "Tenant", kind: "fill", cell: (one) => tenantLink(one.tenant) },
+    { title: "State", cell: (one) => badge(stateOf(one)) },
     { title: "Waiting", kind: "number", cell: (one) => tally(one.waiting) },
+    { title: "Due", kind: "number", cell: (one) => tally(one.due) },
     { title: "Running", kind: "number", cell: (one) => tally(one.running) },
     canOnCluster("operate") && { title: "Actions", kind: "actions", cell: pauseButton },
   ]);
+}
+
+/** @param {Api.TenantView} view */
+function stateOf({ paused_at, waiting, running }) {
+  if (paused_at) return "paused";
+  return waiting || running ? "active" : "no jobs";
 }
 
 /** @param {Api.TenantView} view */

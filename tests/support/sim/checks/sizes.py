@@ -4,10 +4,12 @@ from collections import Counter
 
 from timeball.cluster.state.apply.packing import LINE_BYTES
 from timeball.cluster.state.indexes.key_costs import key_bytes
+from timeball.cluster.state.indexes.tenant_counts import group_of
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.model.sizes import execution_bytes, job_bytes, past_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.feature_levels import KEY_COSTS
 from timeball.cluster.state.store import EndedJob
 
@@ -72,4 +74,16 @@ def sizes_add_up(machine: StateMachine) -> bool:
         and Counter({name: counts.dead_size for name, counts in store.queues.items()}) == dead
         and Counter(totals(machine)["queues"]) == unfinished
         and sum(usage.jobs for usage in memory.held.values()) == machine.workflows.held
+        and tenants_add_up(machine)
+    )
+
+
+def tenants_add_up(machine: StateMachine) -> bool:
+    counts = machine.tenant_counts
+    waiting = {x for _, bucket in machine.pending.upto(MAX_TIME_MS) for x in bucket if x.job.tenant}
+    delayed = [x for _, bucket in counts.by_time.upto(MAX_TIME_MS) for x in bucket]
+    return (
+        counts.waiting == Counter(group_of(x.job) for x in waiting)
+        and counts.delayed == Counter(group_of(x.job) for x in delayed)
+        and waiting.issuperset(delayed)
     )
