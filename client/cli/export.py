@@ -19,13 +19,20 @@ from timeball.client.runtime.logs import printable
 CSV_COLUMNS = (
     *("execution_id", "job_id", "state", "nominal_at", "due_at", "finished_at", "attempts"),
     *("queue", "task", "job_name", "reason", "worker", "error_type", "message"),
-    *("idempotency_key", "tags", "payload", "result"),
+    *("idempotency_key", "tags", "payload", "result", "tenant"),
 )
-# A spreadsheet runs a cell that begins like a formula, such as `=1+1`, and converts one that looks
-# like a value, such as `007`. The escapes are the full-width forms of = + - and @.
-_FORMULA = r"[\t\r\n]|\s*[=+\-@'\uff1d\uff0b\uff0d\uff20]"
-_VALUE = r"\s*(?:[$(.]*\d[\d\s.,:/%)eE+-]*|true|false)\s*\Z"
-_NOT_READ_AS_TEXT = re.compile(f"{_FORMULA}|{_VALUE}", re.IGNORECASE)
+# The web UI has the same rule in `lib/downloads.js`, and `test_spreadsheets.py` compares the two.
+# A spreadsheet runs a cell that begins like a formula, such as `=1+1`. One that splits at
+# semicolons or tabs does not recognize our quotes, so it begins a cell after each of those, and
+# after each line break. The escapes are the full-width forms of = + - and @.
+_BEFORE_FORMULA = re.compile(r"""(?:^|(?<=[;\t\r\n]))(?=[\0 "]*[=+\-@'\uff1d\uff0b\uff0d\uff20])""")
+# It converts a cell that looks like a value, such as `007` or `Mar 5`.
+_MONTH = "(?:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]{0,6}"
+_DIGITS = "[0-9 .,:/%)e+$€£-]*"
+_NUMBER = rf"(?:{_MONTH}[ ./-]*|[$€£¥(. ]*)[0-9]{_DIGITS}(?:(?:{_MONTH}|[ap]m){_DIGITS})?"
+_VALUE = re.compile(rf"[\t\r\n].*| *(?:true|false) *|{_NUMBER}", re.IGNORECASE | re.DOTALL)
+# An id must stay as it is, to be pasted into a search. Up to 15 digits are not rounded.
+_ID = re.compile(r"[1-9][0-9]{0,14}|[1-9][0-9]*-[0-9]{12,}")
 
 
 def json_line(record: msgspec.Struct) -> bytes:
@@ -70,15 +77,18 @@ def _texts(execution: FoundExecution) -> list[str]:
         compact(execution.tags) if execution.tags else "",
         "" if execution.payload is None else compact(execution.payload),
         "" if execution.result is None else compact(execution.result),
+        execution.tenant or "",
     ]
 
 
 def as_text(cell: str) -> str:
-    """Put an apostrophe before a cell that a spreadsheet would evaluate or convert.
+    """Put an apostrophe before whatever a spreadsheet would evaluate or convert.
 
-    A cell that starts with an apostrophe gets one too, so removing the first restores any cell.
+    An apostrophe in such a place gets one too. So removing one at the start, and one after each
+    semicolon, tab and line break, restores any cell.
     """
-    return f"'{cell}" if _NOT_READ_AS_TEXT.match(cell) else cell
+    start = "'" if _VALUE.fullmatch(cell) and not _ID.fullmatch(cell) else ""
+    return start + _BEFORE_FORMULA.sub("'", cell)
 
 
 def csv_line(cells: Iterable[object]) -> bytes:

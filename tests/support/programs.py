@@ -23,6 +23,8 @@ class Package(NamedTuple):
     """For Debian, the upstream version: its archive drops revisions that a fix has replaced."""
     libraries: tuple[str, ...] = ()
     """Packages from the same source that are installed beside it."""
+    with_dependencies: bool = False
+    """For Debian: also all the packages that it needs and that this system lacks."""
 
     @property
     def directory(self) -> Path:
@@ -36,6 +38,7 @@ _HAPROXY = Package(
     "debian", "haproxy", "2.6.12", ("liblua5.3-0", "libopentracing-c-wrapper0", "libopentracing1")
 )
 _MARIADB = Package("debian", "mariadb-server-core", "1:10.11", ("libaio1", "libnuma1", "liburing2"))
+_LIBREOFFICE = Package("debian", "libreoffice-calc-nogui", "4:7.4.7", with_dependencies=True)
 _OPENAPI_GENERATOR = Package("pypi", "openapi-generator-cli", "7.29.0")
 _OPENAPI_PYTHON_CLIENT = Package("pypi", "openapi-python-client", "0.29.1")
 # It needs an older TypeScript than the one in package.json.
@@ -48,6 +51,7 @@ PROGRAMS = {
     "mariadbd": (_MARIADB, "usr/sbin/mariadbd"),
     "nginx": (Package("debian", "nginx", "1.22.1"), "usr/sbin/nginx"),
     "pgbouncer": (_PGBOUNCER, "usr/sbin/pgbouncer"),
+    "soffice": (_LIBREOFFICE, "usr/lib/libreoffice/program/soffice"),
     "docker-compose": (Package("conda-forge", "docker-compose", "5.5.1"), "bin/docker-compose"),
     "weed": (Package("conda-forge", "seaweedfs", "4.18"), "bin/weed"),  # an S3 server
     "age": (Package("conda-forge", "age", "1.3.1"), "bin/age"),
@@ -76,6 +80,8 @@ def program(name: str) -> Path:
     package, path = PROGRAMS[name]
     try:
         _install(package)
+        if not (package.directory / path).exists():
+            raise NotInstallable("the system has another edition of it")
     except NotInstallable as error:
         if found := shutil.which(name):
             return Path(found)
@@ -85,16 +91,32 @@ def program(name: str) -> Path:
             f"Install {name} yourself and put it on PATH, or run `make test`, which does not "
             "need it."
         ) from None
+    if package is _LIBREOFFICE:
+        return _relocated_libreoffice(path)
     if package.source == "debian" and package.libraries:
         return _with_libraries(package, path)
     return package.directory / path
 
 
-def _with_libraries(package: Package, path: str) -> Path:
+def _relocated_libreoffice(path: str) -> Path:
+    """Debian's build looks for its files under /usr and /etc."""
+    home = _LIBREOFFICE.directory / "usr/lib/libreoffice"
+    settings = (home / "share/.registry").as_uri()
+    arguments = (
+        f"-env:BRAND_BASE_DIR={home.as_uri()}",
+        f"-env:CONFIGURATION_LAYERS=xcsxcu:{settings} res:{settings}",
+    )
+    return _with_libraries(_LIBREOFFICE, path, (home / "program",), arguments)
+
+
+def _with_libraries(
+    package: Package, path: str, first: tuple[Path, ...] = (), arguments: tuple[str, ...] = ()
+) -> Path:
     """Return a script that runs a program with the libraries that were unpacked beside it."""
     script = package.directory / Path(path).name
-    libraries = ":".join(map(str, package.directory.glob("**/lib/*-linux-gnu")))
-    command = shlex.join(["env", f"LD_LIBRARY_PATH={libraries}", str(package.directory / path)])
+    libraries = ":".join(map(str, [*first, *package.directory.glob("**/lib/*-linux-gnu")]))
+    executable = str(package.directory / path)
+    command = shlex.join(["env", f"LD_LIBRARY_PATH={libraries}", executable, *arguments])
     written = script.with_suffix(f".{os.getpid()}")  # tests run in parallel
     written.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
     written.chmod(0o755)
@@ -149,7 +171,11 @@ def _unpack_debian(package: Package) -> None:
     matching = [version for version in offered if version.startswith(package.version)]
     if not matching:
         raise NotInstallable(f"this system offers {', '.join(offered) or 'no version'}")
-    _run("apt-get", *options, "download", f"{package.name}={matching[0]}", *package.libraries)
+    download = ["download"]
+    if package.with_dependencies:
+        download = ["install", "--download-only", "--yes", "--no-install-recommends"]
+        download += ["-o", f"Dir::Cache::archives={CACHE}", "-o", "Debug::NoLocking=1"]
+    _run("apt-get", *options, *download, f"{package.name}={matching[0]}", *package.libraries)
     for archive in CACHE.glob("*.deb"):
         _run("dpkg-deb", "--extract", str(archive), str(package.directory))
         archive.unlink()

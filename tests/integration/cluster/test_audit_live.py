@@ -62,7 +62,7 @@ async def test_audit_log_has_each_acknowledged_action_once_after_a_failover_and_
         assert [json.loads(line)["entry_id"] for line in lines] == [one.entry_id for one in found]
         text = await timeball("audit", "export", "--format", "csv", "--job", jobs[0].job_id)
         rows = list(csv.DictReader(io.StringIO(text)))
-        assert (rows[1]["detail"], rows[1]["target"][0]) == ('reason="=1+1"', "'")
+        assert (rows[1]["detail"], rows[1]["job_ids"]) == ('reason="=1+1"', jobs[0].job_id)
         assert "revealArguments" in await timeball("audit", "list", "--action", "reveal")
 
 

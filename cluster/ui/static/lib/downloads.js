@@ -2,12 +2,13 @@
 
 import { numberText, toJson } from "./json.js";
 
-/**
- * Text that a spreadsheet leaves alone. It would compute `=1+1` or `@A1`, and turn `007`, `TRUE` or
- * `Mar 5` into a value, even between quotes.
- */
-const PLAIN =
-  /^(?!(true|false)\s*$|(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)\w*\W*\d)[\p{L}{[]/iu;
+// These are the patterns of `client/cli/export.py`, which explains them.
+const BEFORE_FORMULA = /(?:^|(?<=[;\t\r\n]))(?=[\0 "]*[=+\-@'\uff1d\uff0b\uff0d\uff20])/g;
+const MONTH = "(?:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]{0,6}";
+const DIGITS = "[0-9 .,:/%)e+$€£-]*";
+const NUMBER = `(?:${MONTH}[ ./-]*|[$€£¥(. ]*)[0-9]${DIGITS}(?:(?:${MONTH}|[ap]m)${DIGITS})?`;
+const VALUE = new RegExp(`^(?:[\\t\\r\\n].*| *(?:true|false) *|${NUMBER})$`, "is");
+const ID = /^(?:[1-9][0-9]{0,14}|[1-9][0-9]*-[0-9]{12,})$/;
 
 /**
  * @param {string[]} parts
@@ -40,7 +41,8 @@ function cell(value) {
   const digits = typeof value === "number" ? String(value) : numberText(value);
   if (digits && Math.abs(Number(digits)) < 1e15) return `"${digits}"`;
   const text = typeof value === "string" ? value : toJson(value);
-  return `"${PLAIN.test(text) ? "" : "'"}${text.replaceAll('"', '""')}"`;
+  const start = VALUE.test(text) && !ID.test(text) ? "'" : "";
+  return `"${start}${text.replace(BEFORE_FORMULA, "'").replaceAll('"', '""')}"`;
 }
 
 /**

@@ -24,7 +24,7 @@ ATTEMPT = {
     "number": 1, "token": 1, "outcome": "failed", "claimed_at": "", "started_at": None,
     "finished_at": None,
 }  # fmt: skip
-TEXT_COLUMNS = ("task", "job_name", "worker", "error_type", "message", "idempotency_key")
+TEXT_COLUMNS = ("task", "job_name", "worker", "error_type", "message", "idempotency_key", "tenant")
 
 
 def exported(text, *, for_terminal=False):
@@ -39,17 +39,27 @@ def exported(text, *, for_terminal=False):
 @pytest.mark.parametrize(
     "text",
     [
-        *("=1+1", "+1", "-1", "@SUM(A1)", "\t=1", "\r=1", "  =1", "\n=1", "\uff1d1", "'quoted"),
+        *("=1+1", "+1", "-1", "@SUM(A1)", "\ta", "  =1", "\uff1d1", "'quoted"),
         *("007", "1e5", "3/4", "2026-01-01", "12:30", "50%", "$5", "TRUE", "12345678901234567890"),
+        *("Mar 5", "5 March", "1 PM", "€5", "\0=1", '"=1'),
     ],
 )
 def test_csv_export_escapes_text_that_a_spreadsheet_would_evaluate_or_convert(text):
     assert exported(text) == {f"'{text}"}
 
 
-@pytest.mark.parametrize("text", ["", "send", 'a,"b";=1\r\n=2', "é 漢", "404 Not Found", "\x1b[2J"])
+@pytest.mark.parametrize(
+    "text",
+    ["", "send", 'a,=1,"b";c\r\nd', "é 漢", "404 Not Found", "\x1b[2J", "42", "4096-1799509365000"],
+)
 def test_csv_export_leaves_ordinary_text_unchanged(text):
     assert exported(text) == {text}
+
+
+@pytest.mark.parametrize("separator", ";\t\r\n")
+@pytest.mark.parametrize("formula", ["=1+1", " -1", '"=1"', "'a"])
+def test_csv_export_escapes_a_formula_where_another_separator_begins_a_cell(separator, formula):
+    assert exported(f"a{separator}{formula}") == {f"a{separator}'{formula}"}
 
 
 def test_csv_export_to_a_terminal_has_no_control_characters():

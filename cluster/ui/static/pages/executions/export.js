@@ -4,7 +4,7 @@ import { downloadCsv, downloadLines } from "../../lib/downloads.js";
 import { html } from "../../lib/html.js";
 import { isObject } from "../../lib/json.js";
 import { maskedArguments } from "../tasks/arguments.js";
-import { attemptsBegun, errorText } from "./results.js";
+import { attemptsBegun, currentError } from "./results.js";
 
 /** A job with more arguments has them in one cell. */
 const MAX_COLUMNS = 50;
@@ -12,7 +12,6 @@ const MAX_COLUMNS = 50;
 /** @param {Api.FoundExecution} execution */
 function rowOf(execution) {
   const { execution_id, job_id, task, queue, state, due_at, finished_at, tags, result } = execution;
-  const failed = execution.attempts.findLast(errorText);
   const values = maskedArguments(execution.payload);
   const hasColumns = isObject(values) && Object.keys(values).length <= MAX_COLUMNS;
   const named = hasColumns ? Object.entries(values) : [];
@@ -21,12 +20,13 @@ function rowOf(execution) {
     job_id,
     task,
     queue,
+    tenant: execution.tenant,
     state,
     attempts: attemptsBegun(execution),
     due_utc: new Date(due_at),
     finished_utc: finished_at && new Date(finished_at),
     tags: tags?.join(", "),
-    error: failed && errorText(failed),
+    error: currentError(execution),
     result,
     ...(!hasColumns && { payload: values }),
     ...Object.fromEntries(named.map(([name, value]) => [`args.${name}`, value])),

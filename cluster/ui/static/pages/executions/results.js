@@ -2,6 +2,7 @@
 
 import { Card, empty, loaded } from "../../components/layout.js";
 import { table } from "../../components/table.js";
+import { tenantColumn } from "../../components/tenants.js";
 import { ago, badge, taskName } from "../../components/values.js";
 import { get } from "../../lib/api.js";
 import { duration, words } from "../../lib/format.js";
@@ -32,6 +33,15 @@ export function errorText({ error_type, message }) {
 }
 
 /**
+ * The latest error, unless the execution has since succeeded or begun to wait.
+ * @param {Api.ExecutionView} execution
+ */
+export function currentError({ state, attempts, waiting_for }) {
+  const failed = state !== "succeeded" && !waiting_for && attempts.findLast(errorText);
+  return failed ? errorText(failed) : "";
+}
+
+/**
  * Tells rows apart. A backfill has the id of the run that was skipped, but is another run.
  * @param {Api.FoundExecution} execution
  */
@@ -46,15 +56,15 @@ function identity({ execution_id: id, task, job_name, step }) {
 }
 
 /** @param {Api.FoundExecution} execution */
-function content({ summary, state, attempts, reason, waiting_for, parked }) {
-  const last =
-    state !== "succeeded" && !waiting_for && attempts.findLast((attempt) => errorText(attempt));
-  const usual = last ? errorText(last) : waiting_for ? waitSummary(waiting_for) : words(reason);
+function content(execution) {
+  const { summary, reason, waiting_for, parked } = execution;
+  const error = currentError(execution);
+  const usual = error || (waiting_for ? waitSummary(waiting_for) : words(reason));
   const outcome = parked ? parkedSummary(parked) : usual;
   return [
     summary && html`<code class="arguments">${summary}</code>`,
     outcome &&
-      html`<small class=${last ? "problem bad" : null} title=${outcome}>${outcome}</small>`,
+      html`<small class=${error ? "problem bad" : null} title=${outcome}>${outcome}</small>`,
   ];
 }
 
@@ -77,6 +87,7 @@ export function executionTable(label, executions, checkbox) {
     },
     { title: "State", cell: (one) => badge(shownState(one)) },
     { title: "Arguments and error", kind: "fill below content", cell: content },
+    tenantColumn(executions, (one) => one.tenant),
     {
       title: "Queue and worker",
       kind: "optional place",
