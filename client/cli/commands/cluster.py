@@ -280,8 +280,7 @@ def _nodes_table(node: NodeView) -> output.Row:
 def _queues_table(queue: QueueView | QueueDetails) -> output.Row:
     return {
         "queue": queue.name,
-        # `scheduled` includes the suspended executions, which have their own column.
-        "waiting": queue.scheduled - queue.suspended,
+        "waiting": queue.scheduled,
         "due": queue.ready,
         "running": queue.leased,
         "open claims": queue.waiting_claims,

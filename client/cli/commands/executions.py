@@ -124,12 +124,13 @@ def list_executions(cli: CliContext, /, limit: int, **filters: Any) -> None:
     cli.show(cli.collect(Client.executions, limit, **filters), executions_table)
 
 
-@output.table_of(optional=("attempts", "queue", "reason", "due"))
+@output.table_of(optional=("attempts", "queue", "reason", "due"), unless_zero=("tenant",))
 def executions_table(view: ExecutionView) -> output.Row:
     """Render executions as a table."""
     return {
         "execution": view.execution_id,
         "queue": view.queue,
+        "tenant": view.tenant,
         "task": view.task,
         "arguments": view.summary,
         "state": _state(view),
@@ -149,6 +150,7 @@ def _format_details(view: ExecutionView, payload: Any, reason: WaitReason | None
         ("execution", view.execution_id),
         ("job", view.job_id),
         ("queue", view.queue),
+        ("tenant", view.tenant),
         ("task", view.task),
         *describe_payload(payload),
         ("state", _state(view)),

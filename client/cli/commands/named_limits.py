@@ -49,7 +49,7 @@ def show(cli: CliContext, /, name: str, key: dict[str, Any], **read_options: Any
 @limit_option(20, "rows")
 @with_reading_client
 def keys(cli: CliContext, /, name: str, limit: int, **options: Any) -> None:
-    """List the busiest keys of a limit: by waiting jobs, then running jobs, then used rate."""
+    """List the busiest keys of a limit: by jobs held back, then running jobs, then used rate."""
     found = cli.collect(lambda client, **given: client.limit_keys(name, **given), limit, **options)
     cli.show(found, _table)
 
@@ -152,7 +152,7 @@ def _row(view: LimitView) -> output.Row:
         "limit": view.name,
         **({"key": view.key or "(none)"} if is_key else {}),
         "state": _state(view),
-        "waiting": view.waiting,
+        "held back": view.waiting,
         "running": view.running,
         **({"used": view.used} if is_key else {}),
         "concurrency": view.max_concurrency,

@@ -108,7 +108,7 @@ def _charts(overview: Overview, width: int) -> list[Line]:
         "succeeded": (lambda b: b.succeeded / step_s, "{:,.1f}/s".format),
         "failures": (lambda b: b.failed_attempts / step_s, "{:,.1f}/s".format),
         "p99 lag": (lambda b: b.fire_lag_ms.p99 if b.fire_lag_ms else 0, _length),
-        "waiting": (lambda b: b.waiting or 0, "{:,.0f}".format),
+        "due": (lambda b: b.waiting or 0, "{:,.0f}".format),
     }
     for name, (measure, show) in measures.items():
         columns = max(width - _CHART_LEFT, 1)
@@ -127,8 +127,7 @@ def _queues(overview: Overview, width: int) -> list[Line]:
     for queue in sorted(overview.queues or (), key=lambda q: (-(q.ready or 0), -q.leased)):
         due_ms = queue.oldest_due_ms
         oldest = None if due_ms is None else _length(max(overview.time_ms - due_ms, 0))
-        # The API counts suspended executions as scheduled too.
-        counts = (queue.ready, queue.leased, queue.dead, oldest, queue.scheduled - queue.suspended)
+        counts = (queue.ready, queue.leased, queue.dead, oldest, queue.scheduled)
         rows.append((queue.name, *counts, health.queue_state(queue)))
     return _table(("queue", "due", "running", "dead", "oldest", "waiting", "state"), rows, width)
 

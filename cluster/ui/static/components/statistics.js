@@ -109,12 +109,12 @@ function panels({ series, start_at, end_at, step_ms: stepMs }) {
     {
       title: "Failures",
       figure: count(total?.failed_attempts ?? 0),
-      note: `failed attempts, ${count(total?.dead ?? 0)} dead`,
+      note: `failed attempts, ${count(total?.dead ?? 0)} died`,
       times,
       format: compact,
       lines: [
         line("Failed attempts", "warning", (bucket) => bucket.failed_attempts ?? 0),
-        line("Dead", "bad", (bucket) => bucket.dead ?? 0),
+        line("Died", "bad", (bucket) => bucket.dead ?? 0),
       ],
     },
     {

@@ -76,12 +76,12 @@ function workerTable(workers) {
       cell: (worker) => html`<span title=${worker.tasks.join("\n")}>${tags(worker.queues)}</span>`,
     },
     {
-      title: "Held",
+      title: "Running",
       kind: "number roomy",
       cell: ({ running, concurrency }) =>
         html`${count(running)}${concurrency && html`<span class="muted"> of ${count(concurrency)}</span>`}`,
     },
-    { title: "Running now", kind: "fill below", cell: runningNow },
+    { title: "Executions", kind: "fill below", cell: runningNow },
     { title: "Last seen", kind: "number roomy", cell: (worker) => ago(worker.last_seen_at) },
     canOnCluster("admin") && { title: "Actions", kind: "actions", cell: controls },
   ]);

@@ -380,5 +380,5 @@ async def test_until_empty_leaves_waiting_runs_and_retries_and_says_so(cluster, 
     hosted.until_empty = True
     async with asyncio.timeout(20):
         await hosted.begin(1_000).task
-    assert "queue 'default' has 1 waiting, 1 due later, 1 due but held back" in caplog.text
+    assert "queue 'default' has 1 suspended, 1 due later, 1 due but held back" in caplog.text
     assert (await cluster.client().execution(job.execution_id)).attempts_used == 0

@@ -2,6 +2,7 @@
 
 import { Card, empty, facts, loaded, notice, PageHeader } from "../../components/layout.js";
 import { reportedProgress } from "../../components/progress.js";
+import { tenantLink } from "../../components/tenants.js";
 import { badge, jsonBlock, link, tags, timestamp } from "../../components/values.js";
 import { get, path } from "../../lib/api.js";
 import { batchLimits, duration, words } from "../../lib/format.js";
@@ -115,7 +116,7 @@ function summary(execution, job, run) {
   return facts([
     ["Progress", inProgress && reportedProgress(latest.progress)],
     ["Queue", link("queues", queue)],
-    ["Tenant", tenant && html`<a href=${href("executions", "", { tenant })}>${tenant}</a>`],
+    ["Tenant", tenantLink(tenant)],
     job?.timetable
       ? ["Schedule", link("schedules", job_id, job.timetable.name ?? job_id)]
       : ["Job", job_id],

@@ -47,7 +47,7 @@ export function LimitPage({ id, query: { key, overridden, cursor } }) {
         ["Allowance of each key", allowanceText(limit)],
         ["Declared by", limit.declared_by],
         ["Held until", timestamp(limit.held_until_at)],
-        ["Waiting", tally(limit.waiting)],
+        ["Held back", tally(limit.waiting)],
         ["Running", tally(limit.running)],
       ])}
     </div>
@@ -74,7 +74,7 @@ function limitTable(label, { limits, cursor }) {
       ? { title: "Key", cell: ({ key }) => key || html`<span class="muted">(none)</span>` }
       : { title: "Limit", cell: ({ name }) => link("limits", name) },
     { title: "State", cell: stateBadge },
-    { title: "Waiting", kind: "number", cell: (limit) => tally(limit.waiting) },
+    { title: "Held back", kind: "number", cell: (limit) => tally(limit.waiting) },
     { title: "Running", kind: "number", cell: (limit) => tally(limit.running) },
     label === "Keys" && { title: "Used", kind: "number", cell: (limit) => tally(limit.used) },
     { title: "Allowance", kind: "fill wrap optional", cell: allowanceText },

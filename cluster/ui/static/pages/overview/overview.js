@@ -72,8 +72,8 @@ function Tasks() {
     ${loaded(polled, ({ series, history }) => {
       if (history.state === "off") return empty("Statistics need the archive");
       if (!series.length) return empty("Nothing has finished in this time");
-      const search = (/** @type {Api.StatisticsSeries} */ { name }, state = "finished") =>
-        href("executions", "", { task: name, state });
+      const search = (/** @type {Api.StatisticsSeries} */ { name }) =>
+        href("executions", "", { task: name, state: "finished" });
       return table("Tasks", series, (row) => row.name ?? "", [
         {
           title: "Task",
@@ -82,15 +82,12 @@ function Tasks() {
         },
         { title: "Succeeded", kind: "number", cell: (row) => tally(row.total.succeeded ?? 0) },
         {
-          title: "Failed",
+          title: "Failed attempts",
           kind: "number optional",
           cell: (row) => tally(row.total.failed_attempts ?? 0),
         },
-        {
-          title: "Dead",
-          kind: "number",
-          cell: (row) => tally(row.total.dead ?? 0, search(row, "dead"), "bad"),
-        },
+        // No list has these: some may have been retried or purged since.
+        { title: "Died", kind: "number", cell: (row) => tally(row.total.dead ?? 0) },
         {
           title: "p99 time",
           kind: "number",

@@ -49,7 +49,7 @@ function limitsText(queue) {
 function tallies({ name: queue, scheduled, suspended = 0, ready, leased, dead }) {
   const search = (/** @type {string} */ state) => href("executions", "", { queue, state });
   return {
-    waiting: tally(scheduled - suspended, search("unfinished")),
+    waiting: tally(scheduled, search("unfinished")),
     suspended: tally(suspended, search("suspended")),
     due: tally(ready),
     running: tally(leased),

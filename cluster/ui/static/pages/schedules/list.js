@@ -6,6 +6,7 @@ import { choice, field, filterForm } from "../../components/forms.js";
 import { empty, loaded, notice, PageHeader } from "../../components/layout.js";
 import { useSelectedRows } from "../../components/selection.js";
 import { pager, table } from "../../components/table.js";
+import { tenantColumn } from "../../components/tenants.js";
 import { ago, badge } from "../../components/values.js";
 import { getFullPage, queryString } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
@@ -125,6 +126,7 @@ function ScheduleTable({ schedules }) {
       kind: "roomy short",
       cell: ({ job }) => html`${job.task}<small>${job.queue}</small>`,
     },
+    tenantColumn(schedules, (one) => one.job.tenant),
     {
       title: "Recent runs",
       kind: "roomy",
