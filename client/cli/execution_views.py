@@ -4,15 +4,19 @@ Sensitive arguments are masked unless the user asks for them. A resumption conti
 """
 
 import re
+from collections.abc import Sequence
 from typing import Any
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
+from timeball.client.cli.context import CliContext
 from timeball.client.cli.options import flag
 from timeball.client.definitions.headers import headers_in, is_call
 from timeball.client.definitions.sensitive import arguments_in
-from timeball.client.errors import NotFound
-from timeball.client.messages import AttemptView, ExecutionView, Wait, WaitKind
+from timeball.client.errors import NotFound, TimeballError
+from timeball.client.messages import AttemptView, ExecutionView, Wait, WaitReason
+
+type Reasons = dict[str, WaitReason]
 
 _BAR_WIDTH = 10
 
@@ -82,15 +86,50 @@ def describe_waits(waits: list[Wait] | None) -> str | None:
 
 
 def _describe_wait(wait: Wait) -> str:
-    texts: dict[WaitKind, str] = {
-        "sleep": f"sleep {wait.name!r}",
-        "receive": f"message {wait.message!r}",
-        "call": f"call {wait.name!r} ({wait.child_id})",
-        "snooze": "snooze",
-    }
-    what = texts[wait.kind] if wait.limits is None else f"the limits of {wait.name!r}"
-    what = wait.title or what
+    what = wait.text or wait.title or f"{wait.kind} {wait.name}".strip()  # 0.25 has no `text`
+    if wait.child_id:
+        what += f" ({wait.child_id})"
     return f"{what} until {wait.until_at}" if wait.until_at else what
+
+
+def wait_reasons(cli: CliContext, unfinished_ids: list[str]) -> Reasons:
+    """Ask the leader why executions wait. If that fails, the command shows them without."""
+
+    async def read(client: Client) -> Reasons:
+        try:
+            return await client._wait_reasons(unfinished_ids)
+        except TimeballError:
+            return {}
+
+    return cli.brief.call(read) if unfinished_ids and not cli.as_json else {}
+
+
+def with_reasons[V: ExecutionView](
+    cli: CliContext, views: Sequence[V]
+) -> list[tuple[V, WaitReason | None]]:
+    """Pair each execution with the reason why it waits."""
+    reasons = wait_reasons(cli, [one.execution_id for one in views if one.finished_at is None])
+    return [(one, reasons.get(one.execution_id)) for one in views]
+
+
+def reason_text(reason: WaitReason | None) -> str | None:
+    """Render a reason without its remedy."""
+    if reason is None:
+        return None
+    text = reason.text
+    if reason.execution_id and reason.execution_id not in text:
+        text += f" ({reason.execution_id})"
+    return f"{text}, until {reason.until_at}" if reason.until_at else text
+
+
+def joined(*texts: str | None) -> str | None:
+    """Put those of some texts that exist into one cell."""
+    return "; ".join(filter(None, texts)) or None
+
+
+def remedy_notes(reason: WaitReason | None) -> list[str]:
+    """Return the note below a table's row. Only a stuck execution needs its remedy there."""
+    return [reason.remedy] if reason is not None and reason.stuck else []
 
 
 def last_error(execution: ExecutionView) -> str:

@@ -63,7 +63,10 @@ def problems(view: ClusterView) -> list[str]:
 
 
 def queue_state(queue: QueueDetails) -> str:
-    """Return a queue's state, or "stuck" if nothing will take its due executions."""
-    if queue.wait_reason is None or not queue.wait_reason.stuck:
-        return queue.state
-    return "stuck" if queue.state == "active" else f"{queue.state}, stuck"
+    """Return a queue's state, which is "active" only if nothing stops its executions."""
+    states = [] if queue.state == "active" else [str(queue.state)]
+    if queue.cluster_paused:
+        states.append("cluster paused")
+    if queue.wait_reason is not None and queue.wait_reason.stuck:
+        states.append("stuck")
+    return ", ".join(states) or "active"

@@ -31,6 +31,7 @@ ExecutionFilterState = Literal[ExecutionStateName, "suspended", "paused", "parke
 """A state to list executions by."""
 # An older client cannot decode a further outcome or state. So a suspension is "released" with a
 # flag, and "suspended", "paused" and "parked" are only filters.
+WaitState = Literal["suspended", "paused", "parked"]
 OutcomeName = Literal[
     "open", "succeeded", "failed", "lease_expired", "timed_out", "released", "cancelled"
 ]
@@ -116,6 +117,8 @@ class Wait(Answer, frozen=True, kw_only=True):
     """What it waits for in words, if `name` or `message` is an internal one."""
     since_at: str | None = None
     """When it began; None for a snooze. It names this wait in `If-Match`."""
+    text: str = ""
+    """What it waits for, in English. The wording may change between releases."""
 
 
 class ExecutionView(Answer, frozen=True):
@@ -193,6 +196,8 @@ class ExecutionView(Answer, frozen=True):
     """The zone of that schedule, if it has one."""
     previous_success_at: str | None = None
     """The time of the latest earlier run that had succeeded when that run began."""
+    wait_state: WaitState | None = None
+    """What to show in place of `state`, if that hides how it waits."""
 
     @property
     def progress(self) -> Any:

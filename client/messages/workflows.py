@@ -131,7 +131,8 @@ class StepView(Answer, frozen=True, omit_defaults=True, kw_only=True):
     waiting_for: tuple[str, ...] = ()
     """The first 100 of the parents that have not ended, or whose added steps have not."""
     reason: str = ""
-    """Why it is dead, cancelled or skipped, such as `parent_failed:NAME`; or `suspended`."""
+    """Why it is dead, cancelled or skipped, such as `parent_failed:NAME`. For a `scheduled`
+    step, the `wait_state` of its execution."""
     job_id: str | None = None
     execution_id: str | None = None
     started_at: str | None = None
@@ -157,6 +158,8 @@ class WorkflowSummary(Answer, frozen=True, kw_only=True):
     """The number of steps in each `StepState` that has any."""
     started_by: str | None
     """The id of the execution that started it; None if a request did."""
+    parked_steps: int = 0
+    """How many of the `scheduled` steps are parked, at least."""
 
 
 class WorkflowView(WorkflowSummary, frozen=True, kw_only=True):
@@ -194,6 +197,9 @@ class WorkflowGraph(WorkflowSummary, frozen=True, kw_only=True):
     applied_index: int
     suspended: list[int] = msgspec.field(default_factory=list)
     """The positions of the `scheduled` steps that are suspended."""
+    paused: list[int] = msgspec.field(default_factory=list)
+    """Those of the paused ones. Like `parked`, they may be in `suspended` too."""
+    parked: list[int] = msgspec.field(default_factory=list)
 
 
 class ParentResult(Answer, frozen=True, omit_defaults=True):

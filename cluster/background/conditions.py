@@ -164,7 +164,7 @@ class ConditionObserver:
         rules = [one for one in rules if watches(one.definition, job, job.options)]
         if recurrence.ended or not rules:
             return
-        status, cause, succeeded_ms = self._services.schedule_health(job)
+        status, cause, succeeded_ms, _ = self._services.schedule_health(job)
         if status in UNHEALTHY:
             unhealthy_since[job.id] = self._unhealthy_since.get(job.id, now_ms)
         age_ms = now_ms - (succeeded_ms or job.created_ms)
@@ -211,7 +211,7 @@ class ConditionObserver:
             return None
         local = local_time(time_ms, zone(deadlines.time_zone))
         text = f"Its run for {local} has not succeeded by {definition.by}."
-        status, cause, _ = self._services.schedule_health(job)
+        status, cause, _, _ = self._services.schedule_health(job)
         return self._schedule_example(job, text, status, cause)
 
     def _schedule_example(

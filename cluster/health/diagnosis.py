@@ -27,6 +27,7 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.named_limits import Uses, for_tenant
+from timeball.cluster.state.schema.operations import QUIET
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, PAUSED, QueueSettings
 
 STALLED_MS = 60_000
@@ -51,11 +52,15 @@ _MISMATCHES = {
     "draining": (Cause.WORKERS_DRAINING, "{task} (those of {detail} are draining)"),
 }
 """The cause and the subject for each `Mismatch.reason`."""
-ABSENT_WORKER_CAUSES = {Cause.NO_WORKER, *(cause for cause, _ in _MISMATCHES.values())}
+ABSENT_WORKER_CAUSES = {
+    Cause.NO_WORKER,
+    Cause.WORKERS_QUIET,
+    *(cause for cause, _ in _MISMATCHES.values()),
+}
 """A new leader finds these wrongly until it has heard from every worker."""
 # A scaler starts no workers for jobs that wait at a key. With these causes, the key is examined
 # first, so that its wait raises no false alarm.
-_SCALED_TO_ZERO = (Cause.NO_WORKER, Cause.UNKNOWN_TASK, Cause.MISSING_VERSION)
+_SCALED_TO_ZERO = (Cause.NO_WORKER, Cause.UNKNOWN_TASK, Cause.MISSING_VERSION, Cause.WORKERS_QUIET)
 _LIMIT_CAUSES = {
     named_limits.UNDECLARED: Cause.LIMIT_UNDECLARED,
     named_limits.COST_TOO_HIGH: Cause.LIMIT_TOO_LOW,
@@ -131,6 +136,7 @@ class Diagnosis:
         self._now_ms = now_ms
         self._finds_stalls = finds_stalls
         self._workers: dict[str, dict[Profile, int | None]] = {}
+        self._quiet: dict[str, set[Profile]] = {}
         self.examined = 0
         """The groups so far, for callers that work in slices."""
         self.partial_queues: set[str] = set()
@@ -163,6 +169,9 @@ class Diagnosis:
         """Return None if it runs, has ended, or waits for a time, a message or another job."""
         if execution.state in TERMINAL:
             return None
+        # Its next try may lack a worker too, but would only park it again.
+        if parked := next(of_parked(execution, self._now_ms), None):
+            return parked
         table = execution.table
         found = list(self._of_pause_or_tickets(execution))
         if table is not None and table.warnings:
@@ -175,7 +184,6 @@ class Diagnosis:
         is_due = execution.state is ExecutionState.SCHEDULED and execution.due_ms <= self._now_ms
         if is_due and not found and (delay := self._of_due_execution(execution)):
             found.append(delay)
-        found += self._of_parked(execution)
         return min(found, key=lambda one: one.rank, default=None)
 
     def trace(
@@ -212,7 +220,7 @@ class Diagnosis:
             return None
         if expects_scaler and (roster := rosters.of(queue)).any_takes(needs, roster.active):
             return None
-        return self._of_mismatch(queue, mismatch, NOTICEABLE_MS)
+        return self._of_mismatch(queue, needs, mismatch, NOTICEABLE_MS)
 
     def _first[T](self, queue: str, entries: Collection[T], lists: int = 1) -> list[T]:
         """Return the entries to examine of one of several `lists` that share `MAX_EXAMINED`."""
@@ -390,12 +398,14 @@ class Diagnosis:
         # A scaler starts no workers for jobs that a limit stops.
         if at_limit is not None and mismatch.reason in ("no_worker", "version"):
             return at_limit
-        delay = self._of_mismatch(queue, mismatch, waited_ms)
+        delay = self._of_mismatch(queue, needs, mismatch, waited_ms)
         if delay.cause is Cause.NO_WORKER:  # a worker with a long lease may not be listed
             return self._of_workers(queue, None, waited_ms)
         return delay
 
-    def _of_mismatch(self, queue: str, mismatch: Mismatch, waited_ms: int) -> Delay:
+    def _of_mismatch(self, queue: str, needs: Needs, mismatch: Mismatch, waited_ms: int) -> Delay:
+        if self._scheduler.rosters.in_effect(queue).any_takes(needs, self._quiet_profiles(queue)):
+            return Delay(Cause.WORKERS_QUIET, waited_ms)
         reason, task, detail = mismatch
         if reason == "no_worker" and not task:
             return Delay(Cause.NO_WORKER, waited_ms)
@@ -451,6 +461,17 @@ class Diagnosis:
             self._workers[queue] = claims_ms
         return self._workers[queue]
 
+    def _quiet_profiles(self, queue: str) -> set[Profile]:
+        """A worker that was told to terminate is left out, because it cannot be resumed."""
+        instructions = self._state.instructions
+        if queue not in self._quiet:
+            entries = self._scheduler.workers.of_queue(queue) if instructions else []
+            instructed = [one for one in entries if one.worker in instructions]
+            self._quiet[queue] = {
+                one.profile for one in instructed if instructions[one.worker][0] == QUIET
+            }
+        return self._quiet[queue]
+
     def _stalled_ms(self, queue: str, takes: _Takes | None, max_ms: int) -> int:
         """Return for how long these workers (None: all) have started nothing; 0 if not for long."""
         if max_ms < STALLED_MS or not self._finds_stalls:
@@ -505,22 +526,10 @@ class Diagnosis:
     def _of_parked_runs(self, queue: str) -> Iterator[Delay]:
         """Those that are not examined count too, because all have the same cause."""
         parked = self._state.durable.parked.get(queue, {})
-        found = [x for one in islice(parked, MAX_EXAMINED) for x in self._of_parked(one)]
+        found = [x for one in islice(parked, MAX_EXAMINED) for x in of_parked(one, self._now_ms)]
         yield from found
         if found and len(parked) > MAX_EXAMINED:
             yield found[0]._replace(jobs=len(parked) - MAX_EXAMINED)
-
-    def _of_parked(self, execution: Execution) -> Iterator[Delay]:
-        if (parked := execution.parked) is None:
-            return
-        is_tried = execution.state is not ExecutionState.SCHEDULED
-        if is_tried and self._now_ms - execution.latest.claimed_ms > _LONG_TRY_MS:
-            return
-        # Only the calls are named. The message may quote a stored value.
-        subject = execution.job.options.task or f"job {execution.job.id}"
-        if parked.stored and parked.new:
-            subject += f": {parked.new} in place of {parked.stored}"
-        yield Delay(Cause.PARKED, max(self._now_ms - parked.since_ms, NOTICEABLE_MS), subject)
 
     @cached_property
     def _acquiring(self) -> dict[str, list[Execution]]:
@@ -531,10 +540,8 @@ class Diagnosis:
 
     def _of_pause_or_tickets(self, execution: Execution) -> Iterator[Delay]:
         """A ticket is the place in line of a running task that acquires a named limit."""
-        table = execution.table
         now_ms = self._now_ms
-        if table is not None and table.pause is not None:
-            yield Delay(Cause.JOB_PAUSED, now_ms - table.pause.since_ms, str(execution.job.id))
+        yield from _of_pause(execution, now_ms)
         is_packed = is_copy(execution) and execution.due_ms <= now_ms
         if is_packed or execution in self._scheduler.tenants.held:
             yield from filter(None, [_of_tenant_pause(self._state, execution.job.tenant, now_ms)])
@@ -562,6 +569,32 @@ def bound_of(state: StateMachine, queue: str) -> str:
     if quota and 2 * state.memory.of_queue(queue, state.queues.get(queue)).size >= quota:
         return f"its quota of {quota:,} bytes"
     return "its share of the memory budget"
+
+
+def of_record(execution: Execution, now_ms: int) -> Delay | None:
+    """Return the delay that an execution's own record shows. Any node can find it."""
+    found = [*of_parked(execution, now_ms), *_of_pause(execution, now_ms)]
+    return min(found, key=lambda one: one.rank, default=None)
+
+
+def of_parked(execution: Execution, now_ms: int) -> Iterator[Delay]:
+    """Yield the delay of a parked run."""
+    if (parked := execution.parked) is None:
+        return
+    is_tried = execution.state is not ExecutionState.SCHEDULED
+    if is_tried and now_ms - execution.latest.claimed_ms > _LONG_TRY_MS:
+        return
+    # Only the calls are named. The message may quote a stored value.
+    subject = execution.job.options.task or f"job {execution.job.id}"
+    if parked.stored and parked.new:
+        subject += f": {parked.new} in place of {parked.stored}"
+    yield Delay(Cause.PARKED, max(now_ms - parked.since_ms, NOTICEABLE_MS), subject)
+
+
+def _of_pause(execution: Execution, now_ms: int) -> Iterator[Delay]:
+    table = execution.table
+    if table is not None and table.pause is not None:
+        yield Delay(Cause.JOB_PAUSED, now_ms - table.pause.since_ms, str(execution.job.id))
 
 
 def of_settings(state: StateMachine, job: Job, due_ms: int, now_ms: int) -> Delay | None:

@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from timeball.client.messages import HealthStatus, clip, first_line
 from timeball.cluster.dispatch.dispatcher import Dispatcher
-from timeball.cluster.health.diagnosis import Delay, Diagnosis, of_settings
-from timeball.cluster.health.wait_causes import Cause
+from timeball.cluster.health.diagnosis import Delay, Diagnosis, of_parked, of_record, of_settings
+from timeball.cluster.health.wait_causes import Cause, remedy_of
 from timeball.cluster.maintenance.log_time import format_duration
 from timeball.cluster.state.apply.overlap import BUFFER_FULL, OVERLAP, SUPERSEDED
 from timeball.cluster.state.machine import StateMachine
@@ -51,18 +51,31 @@ _LOST_RUNS = {
     "expired": "Its last run expired before a worker started it",
     "queue_full": "Its last run was skipped because the queue was full",
 }
-_HOLDS_UP = "ago, and holds up later ones"
-_HAS_WAITED = "A run has waited for"
+_IF_HANGING = 'If it hangs, give its task `soft_timeout`, or `timeout` with `run_in="process"`'
+_IF_WAITING = "No worker runs it now: end its wait or cancel it, or give its task a `deadline`"
+_IF_BEHIND = "Make its runs shorter or rarer, or let more jobs of its queue run at a time"
 _CUT_SHORT = "Its last run was cancelled: a run must end before the next one is due"
 _BUFFER_FULL = f"Its buffer of {MAX_BUFFERED:,} waiting runs is full, so it skips further times"
 
 
 class Health(NamedTuple):
-    """`cause` is a sentence without its full stop. `succeeded_ms` is 0 if no success is known."""
+    """`cause` and `remedy` lack their full stops. `succeeded_ms` is 0 if no success is known."""
 
     status: HealthStatus
     cause: str
     succeeded_ms: int
+    remedy: str = ""
+
+    @property
+    def is_held_up(self) -> bool:
+        """Whether the schedule's own runs or a backlog hold it up now."""
+        return self.remedy in (_IF_HANGING, _IF_WAITING, _IF_BEHIND)
+
+
+class _Trouble(NamedTuple):
+    status: HealthStatus
+    cause: str
+    remedy: str = ""
 
 
 class ScheduleJudge:
@@ -77,25 +90,25 @@ class ScheduleJudge:
         recurrence = job.recurrence
         assert recurrence is not None
         succeeded_ms = recurrence.succeeded_ms or _last_success_in_records(job, recurrence)
-        status, cause = self._judge(job, recurrence, succeeded_ms)
+        status, cause, remedy = self._judge(job, recurrence, succeeded_ms)
         last = _last_outcome(job, recurrence) if len(recurrence.live) > MAX_BUFFERED // 2 else None
         if last is not None and last.reason == BUFFER_FULL and not recurrence.paused_ms:
             status = status if status in UNHEALTHY else "late"
             cause = f"{_BUFFER_FULL}. {cause}".strip(". ")
-        return Health(status, cause, succeeded_ms)
+            if status == "late" and not remedy:
+                remedy = _IF_BEHIND
+        return Health(status, cause, succeeded_ms, remedy)
 
-    def _judge(
-        self, job: Job, recurrence: Recurrence, succeeded_ms: int
-    ) -> tuple[HealthStatus, str]:
+    def _judge(self, job: Job, recurrence: Recurrence, succeeded_ms: int) -> _Trouble:
         if recurrence.stopped:
-            return "paused", f"It has stopped, because {recurrence.stopped}"
+            return _Trouble("paused", f"It has stopped, because {recurrence.stopped}")
         if recurrence.parked:
-            return "blocked", f"It has stopped after an error: {recurrence.parked}"
+            return _Trouble("blocked", f"It has stopped after an error: {recurrence.parked}")
         failure = _failure(job, recurrence, succeeded_ms)
         if recurrence.paused_ms:
             if recurrence.pause_reason == "failure":
-                return "failing", f"It was paused by a failure. {failure}".strip(". ")
-            return "paused", recurrence.pause_reason
+                return _Trouble("failing", f"It was paused by a failure. {failure}".strip(". "))
+            return _Trouble("paused", recurrence.pause_reason)
         lost = _lost_run(job, recurrence)
         found = [self._of_overdue(run) for run in islice(self._overdue(recurrence), _DIAGNOSED)]
         # A schedule that has worked is blocked only once a run waits, since its workers may have
@@ -104,22 +117,25 @@ class ScheduleJudge:
             found += self._of_next_run(job, has_lost_run=bool(lost))
         found = found or list(self._of_first_in_line(job, recurrence))
         if failure:
+            remedy = ""
             if self._has_long_attempt(recurrence) and (held_up := self._held_up(job, recurrence)):
-                failure = f"{failure}. {held_up}"  # an earlier failure must not hide a hanging run
-            found.append(("failing", failure))
+                # An earlier failure must not hide a hanging run.
+                failure = f"{failure}. {held_up.cause}"
+                remedy = held_up.remedy
+            found.append(_Trouble("failing", failure, remedy))
         if found:
-            return min(found, key=lambda one: _WORST_FIRST.index(one[0]))
-        late = (
-            lost or self._held_up(job, recurrence) or self._cut_short(job, recurrence, succeeded_ms)
-        )
-        return ("late", late) if late else ("healthy", "")
+            return min(found, key=lambda one: _WORST_FIRST.index(one.status))
+        if lost:
+            return _Trouble("late", lost)
+        late = self._held_up(job, recurrence) or self._cut_short(job, recurrence, succeeded_ms)
+        return late or _Trouble("healthy", "")
 
     def _has_long_attempt(self, recurrence: Recurrence) -> bool:
         leased = (run for run in _unfinished(recurrence) if run.token in self._state.leased)
         return any(self._now_ms - run.latest.claimed_ms >= LATE_MS for run in leased)
 
     def _overdue(self, recurrence: Recurrence) -> Iterator[Execution]:
-        """Yield the runs, and the steps of workflow runs, that should have started by now."""
+        """Yield the runs, and the steps of workflow runs, that are parked or late to start."""
         for run in _unfinished(recurrence):
             workflow = self._state.workflows.get(workflow_id_of(run))
             candidates = [run]
@@ -133,7 +149,8 @@ class ScheduleJudge:
                 is_due = each.state is ExecutionState.SCHEDULED and not waits(
                     each, self._state.level
                 )
-                if is_due and not each.is_paused and self._now_ms - each.due_ms >= LATE_MS:
+                is_late = is_due and not each.is_paused and self._now_ms - each.due_ms >= LATE_MS
+                if is_late or any(of_parked(each, self._now_ms)):
                     yield each
 
     def _diagnosis(self) -> Diagnosis | None:
@@ -142,17 +159,19 @@ class ScheduleJudge:
         # Finding stalls reads all leases, which is too much for each schedule.
         return Diagnosis(self._state, self._dispatcher, self._now_ms, finds_stalls=False)
 
-    def _of_overdue(self, run: Execution) -> tuple[HealthStatus, str]:
+    def _of_overdue(self, run: Execution) -> _Trouble:
         if diagnosis := self._diagnosis():
             delay = diagnosis.of_execution(run)
         else:
-            delay = of_settings(self._state, run.job, run.due_ms, self._now_ms)
+            delay = of_record(run, self._now_ms)
+            delay = delay or of_settings(self._state, run.job, run.due_ms, self._now_ms)
         if delay is not None and not delay.is_backlog:
             return _of_delay(delay, run.job.queue)
         why = "" if delay is None else f" in queue {run.job.queue}. {delay.describe()}"
-        return "late", f"{_HAS_WAITED} {format_duration(self._now_ms - run.due_ms)}{why}"
+        waited = format_duration(self._now_ms - run.due_ms)
+        return _Trouble("late", f"A run has waited for {waited}{why}", _IF_BEHIND)
 
-    def _of_next_run(self, job: Job, *, has_lost_run: bool) -> Iterator[tuple[HealthStatus, str]]:
+    def _of_next_run(self, job: Job, *, has_lost_run: bool) -> Iterator[_Trouble]:
         """Judge a run as if it were overdue."""
         delay = of_settings(self._state, job, self._now_ms - LATE_MS, self._now_ms)
         if delay is None and (diagnosis := self._diagnosis()):
@@ -161,20 +180,32 @@ class ScheduleJudge:
         if delay is not None:
             yield _of_delay(delay, job.queue)
 
-    def _of_first_in_line(
-        self, job: Job, recurrence: Recurrence
-    ) -> Iterator[tuple[HealthStatus, str]]:
-        """Find an intended wait of the run that holds up the others, or of a job that it awaits."""
+    def _of_first_in_line(self, job: Job, recurrence: Recurrence) -> Iterator[_Trouble]:
+        """Find a fault or a pause of the run that holds up the others, or of a job it awaits."""
         first = first_in_line(job, self._state.level)
         if first is None or not (first.is_paused or self._held_up(job, recurrence)):
             return
         diagnosis = self._diagnosis()
-        if diagnosis and (found := diagnosis.trace(first)) and found[1].cause.is_intended:
-            what = "is paused" if first.is_paused else "waits for a job that is held back"
-            yield _STATUSES[found[1].severity], f"A run {what}, and holds up later ones"
+        found = None if diagnosis is None else diagnosis.trace(first)
+        if found is None or found[1].is_backlog:
+            return
+        culprit, delay = found
+        # All readers of the schedule get one text, so it says little of jobs in other queues.
+        workflow = job.options.workflow
+        is_own = culprit.job.queue in (job.queue, *(workflow.queues if workflow else ()))
+        if delay.is_stuck and is_own and not delay.cause.is_intended:
+            yield _of_delay(delay, culprit.job.queue)
+            return
+        what = "waits for a job that is held back"
+        if first.is_paused:
+            what = "is paused"
+        elif delay.is_stuck:
+            what = "waits for a job that is stuck"
+        cause = f"A run {what}, and holds up later ones"
+        yield _Trouble(_STATUSES[delay.severity], cause, remedy_of(delay.cause))
 
-    def _held_up(self, job: Job, recurrence: Recurrence) -> str:
-        """Explain that a long run delays or displaces the following ones; "" if none does."""
+    def _held_up(self, job: Job, recurrence: Recurrence) -> _Trouble | None:
+        """Explain that a long run delays or displaces the following ones, if one does."""
         runs = _unfinished(recurrence)
         line = runs if recurrence.allows_overlap else line_of(job, self._state.level)
         live = list(islice(line, _EXAMINED))
@@ -182,42 +213,39 @@ class ScheduleJudge:
         # retry.
         running = min((one for one in live if one.token), key=_began_ms, default=None)
         if running is None or (took_ms := self._now_ms - _began_ms(running)) < LATE_MS:
-            return ""
+            return None
         last = _last_outcome(job, recurrence)
         skips = last is not None and last.reason == OVERLAP and last.last_ms > running.nominal_ms
         delayed = (x for x in live if x.due_ms <= self._now_ms - LATE_MS and not is_backfilled(x))
         if skips or any(each is not running and waits(each, self._state.level) for each in delayed):
-            return f"A run began {format_duration(took_ms)} {_HOLDS_UP}"
-        return ""
+            cause = f"A run began {format_duration(took_ms)} ago, and holds up later ones"
+            return _Trouble("late", cause, _IF_HANGING if self._works(running) else _IF_WAITING)
+        return None
 
-    def _cut_short(self, job: Job, recurrence: Recurrence, succeeded_ms: int) -> str:
-        """Explain that runs are replaced before they can succeed; "" if they are not."""
+    def _works(self, run: Execution) -> bool:
+        """Return whether a worker runs the code of a run, or of a step of its workflow."""
+        parts = [run] if run.job.options.workflow is None else self._state.awaited_by(run)
+        return any(one.state is not ExecutionState.SCHEDULED and not one.is_idle for one in parts)
+
+    def _cut_short(self, job: Job, recurrence: Recurrence, succeeded_ms: int) -> _Trouble | None:
+        """Explain that runs are replaced before they can succeed, if they are."""
         if recurrence.timetable.overlap != CANCEL_RUNNING:
-            return ""
+            return None
         last = _last_outcome(job, recurrence)
         is_replaced = last is not None and last.reason in ("cancelled", SUPERSEDED)
         if is_replaced and self._now_ms - (succeeded_ms or job.created_ms) >= LATE_MS:
-            return _CUT_SHORT
-        return ""
+            return _Trouble("late", _CUT_SHORT, _IF_BEHIND)
+        return None
 
 
-def remedy_if_held_up(status: str, cause: str) -> str:
-    """Return what to do if a schedule's own runs or a backlog hold it up now; or else ""."""
-    # The attention list groups schedules by the text of their cause, and has nothing else.
-    if cause.endswith(_HOLDS_UP):
-        return 'If it hangs, give its task `soft_timeout`, or `timeout` with `run_in="process"`'
-    if status == "late" and cause.startswith((_HAS_WAITED, _CUT_SHORT, _BUFFER_FULL)):
-        return "Make its runs shorter or rarer, or let more jobs of its queue run at a time"
-    return ""
-
-
-def _of_delay(delay: Delay, queue: str) -> tuple[HealthStatus, str]:
+def _of_delay(delay: Delay, queue: str) -> _Trouble:
     """The text names no limit, because the reader's API key may not have that."""
+    cause = f"{delay.describe()} in queue {queue}"
     if delay.cause is Cause.CLUSTER_PAUSED:
-        return _STATUSES[delay.severity], delay.describe()
-    if delay.cause is Cause.QUEUE_PAUSED:
-        return _STATUSES[delay.severity], f"Queue {queue} is paused"
-    return _STATUSES[delay.severity], f"{delay.describe()} in queue {queue}"
+        cause = delay.describe()
+    elif delay.cause is Cause.QUEUE_PAUSED:
+        cause = f"Queue {queue} is paused"
+    return _Trouble(_STATUSES[delay.severity], cause, remedy_of(delay.cause))
 
 
 def _began_ms(run: Execution) -> int:

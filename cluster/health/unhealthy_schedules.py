@@ -29,6 +29,8 @@ class Group(NamedTuple):
 
     first: Job
     size: int
+    health: Health
+    """That of the first. Its cause is the group's, and so may stand for several."""
 
 
 @dataclass
@@ -58,8 +60,9 @@ class Survey:
             # Causes quote errors and durations, so each schedule may have its own.
             if cause not in causes and len(causes) >= MAX_CAUSES:
                 cause = _OTHER_CAUSES.format(health.status)
-            first, size = causes.get(cause, (job, 0))
-            causes[cause] = Group(first, size + 1)
+                health = Health(health.status, cause, 0)
+            group = causes.get(cause) or Group(job, 0, health)
+            causes[cause] = group._replace(size=group.size + 1)
 
     def quotes_erased(self, state: StateReader, health_of: Callable[[Job], Health]) -> bool:
         """Whether a name or an error in it may have been erased. Other erases cost no new pass."""
@@ -67,7 +70,7 @@ class Survey:
             return False
         # Only an ended schedule can be erased, and only the cause of a failing one quotes a run.
         for (_, status), causes in self.groups.items():
-            for cause, (first, _) in causes.items():
+            for cause, (first, _, _) in causes.items():
                 has_error = status == "failing" and cause != _OTHER_CAUSES.format(status)
                 if first.timetable_ended or (has_error and health_of(first).cause != cause):
                     return True

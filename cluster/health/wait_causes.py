@@ -7,6 +7,7 @@ metrics only render what it finds. The alert rules take severities and remedies 
 import enum
 
 from timeball.client.messages import Severity
+from timeball.cluster.runtime.advice import advice
 
 NOTICEABLE_MS = 1_000
 """After a shorter wait, an execution may just be on its way to a worker."""
@@ -58,6 +59,11 @@ class Cause(enum.Enum):
     WORKERS_DRAINING = (
         "No worker has the task {subject}",
         "Start a worker of the current version, or use `timeball versions resume`",
+        "critical",
+    )
+    WORKERS_QUIET = (
+        "Only quiet workers could take {jobs}",
+        "Resume one with `timeball workers resume`, or start another",
         "critical",
     )
     UNKNOWN_TASK = (
@@ -179,3 +185,43 @@ class Cause(enum.Enum):
 
 
 STUCK_CAUSES = tuple(cause for cause in Cause if cause.severity is not None)
+_OF_MEMORY = (Cause.QUEUE_FULL, Cause.FULL_QUEUE_STALLED, Cause.LIMIT_FULL)
+
+
+def remedy_of(cause: Cause) -> str:
+    """Return a cause's remedy, without its full stop."""
+    # A directory has a default limit on its memory, so the remedy names the setting to raise.
+    if advice().is_directory and cause in _OF_MEMORY:
+        return f"{cause.remedy}. For more memory, {advice().more_memory}"
+    return cause.remedy
+
+
+class OrdinaryWait(enum.Enum):
+    """Why one execution waits if no `Cause` holds it up. No queue reports these."""
+
+    def __init__(self, label: str, text: str = "It waits for {subject}", remedy: str = "") -> None:
+        self.label = label
+        """Its name in the API."""
+        self.text = text
+        self.remedy = remedy
+
+    DELAY = ("delay", "It waits for its time")
+    RETRY = ("retry", "It waits for its next attempt")
+    SNOOZE = ("snooze",)
+    SLEEP = ("sleep",)
+    MESSAGE = ("message", "It waits for {subject}", "To send it, use `timeball execution send`")
+    CHILD = ("child",)
+    JOB = ("job",)
+    SCHEDULE_TIME = (
+        "schedule_time",
+        "It waits for {subject}",
+        "If that time has passed without a run, add one with `timeball job backfill`",
+    )
+    REPLY = ("reply",)
+    ACQUIRE = ("acquire",)
+    PREDECESSOR = ("predecessor", "It waits for the job that had its idempotency key")
+    DEBOUNCE = ("debounce", "It waits for an earlier job with its debounce key")
+    OVERLAP = ("overlap", "It waits for another run of its schedule")
+    BACKFILL = ("backfill", "It waits for its turn in a backfill")
+    BATCH = ("batch", "It waits for more jobs of its batch")
+    DUE = ("due", "It is due, and waits in queue {subject}")

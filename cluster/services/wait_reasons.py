@@ -3,23 +3,12 @@
 from msgspec.structs import replace
 
 from timeball.client.messages import WaitReason
-from timeball.cluster.health.diagnosis import Delay
-from timeball.cluster.health.wait_causes import Cause
+from timeball.cluster.health.diagnosis import Delay, of_record
+from timeball.cluster.health.wait_causes import remedy_of
 from timeball.cluster.maintenance.log_time import format_duration
-from timeball.cluster.runtime.advice import advice
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.wire.ids import id_of
-
-_OF_MEMORY = (Cause.QUEUE_FULL, Cause.FULL_QUEUE_STALLED, Cause.LIMIT_FULL)
-
-
-def remedy_of(cause: Cause) -> str:
-    """Return a cause's remedy, without its full stop."""
-    # A directory has a default limit on its memory, so the remedy names the setting to raise.
-    if advice().is_directory and cause in _OF_MEMORY:
-        return f"{cause.remedy}. For more memory, {advice().more_memory}"
-    return cause.remedy
 
 
 def reason_view(call: ScopedCall, delay: Delay) -> WaitReason:
@@ -48,13 +37,17 @@ def extent_and_remedy(delay: Delay) -> str:
 def reason_of_execution(call: ScopedCall, execution: Execution) -> WaitReason | None:
     """Return an execution's own delay, or else the most serious of the jobs that it waits for."""
     diagnosis = call.services.diagnosis()
-    # Only the leader has a diagnosis. The trace follows only jobs that the caller may see, because
-    # the text names the job and its queue.
-    if diagnosis is None or (found := diagnosis.trace(execution, call.may_see)) is None:
+    if diagnosis is None:  # only the leader has one
+        delay = of_record(execution, call.services.now_ms())
+        return None if delay is None else reason_view(call, delay)
+    # The trace follows only jobs that the caller may see, because the text names the job and its
+    # queue.
+    if (found := diagnosis.trace(execution, call.may_see)) is None:
         return None
     worst = found[0]
     view = reason_view(call, found[1])
     if worst is execution:
         return view
     other = id_of(worst)
-    return replace(view, text=f"It waits for {other} in queue {worst.job.queue}. {view.text}")
+    text = f"It waits for {other} in queue {worst.job.queue}. {view.text}"
+    return replace(view, text=text, execution_id=other)

@@ -15,7 +15,7 @@ others', and it could grant a lease twice or lose a job without anyone noticing.
 
 # Compiled with mypyc.
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -97,7 +97,7 @@ from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.queries import StateReader
 from timeball.cluster.state.schema import bounds, feature_levels, operations
 from timeball.cluster.state.schema.definitions import NewJob, Options
-from timeball.cluster.state.schema.durable import SentRequest
+from timeball.cluster.state.schema.durable import Checkpoint, SentRequest
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
     NUMBERED_PER_ENTRY,
@@ -517,6 +517,14 @@ class StateMachine(StateReader):
     def awaited_by(self, execution: Execution) -> list[Execution]:
         """Return the unfinished executions whose end or reply an execution waits for."""
         return waits.awaited_executions(self._store, execution)
+
+    def waits_of(self, execution: Execution) -> Iterator[waits.Wait]:
+        """Yield the calls of an execution, or else its turn."""
+        return waits.waits_of(self._store, execution)
+
+    def wait_of(self, call: Checkpoint) -> waits.Wait:
+        """Return what a pending checkpoint waits for."""
+        return waits.wait_of(self._store, call)
 
     def is_stuck_behind(
         self, waiting: Execution, other: Execution, polled: deadlocks.Polled

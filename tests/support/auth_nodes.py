@@ -185,4 +185,6 @@ def sample(endpoint, ids):
     query = "?after=oldest&follow=false" if endpoint.id == "followEvents" else ""
     query = "?follow=false" if endpoint.id == "readStream" else query
     query = "?message_id=m" if endpoint.id == "getReply" else query
+    if endpoint.id == "listWaitReasons":
+        query = f"?executions={ids.get('parked', ids['execution_id'])}"
     return endpoint.method, path + query, body

@@ -201,6 +201,13 @@ async def workers_draining(site):
 
 
 @scenario
+async def workers_quiet(site):
+    await site.start_worker(name="w")
+    await site.client.quiet_worker("w")
+    return await site.submit()
+
+
+@scenario
 async def workers_stalled(site, concurrency=1):
     await site.start_worker(concurrency=concurrency)
     await site.submit("", 0, True, timeout=HOUR)

@@ -4,6 +4,7 @@ from typing import Any
 
 import click
 import msgspec
+from msgspec.structs import replace
 
 from timeball.client.api.client import Client
 from timeball.client.api.wait_reasons import known_reason
@@ -16,9 +17,13 @@ from timeball.client.cli.execution_views import (
     describe_payload,
     describe_waits,
     error_text,
+    joined,
     payload_of,
+    reason_text,
+    remedy_notes,
     running_progress,
     show_sensitive_option,
+    with_reasons,
 )
 from timeball.client.cli.options import duration_option, option
 from timeball.client.cli.options.types import FORMS, LIST_TIME
@@ -50,8 +55,9 @@ def get(cli: CliContext, /, execution_id: str, show_sensitive: bool, **read_opti
         return view, payload, stored
 
     view, payload, stored = cli.call(read)
-    reason = None
-    if view.finished_at is None:
+    [(_, reason)] = with_reasons(cli, [view])
+    if reason is None and view.finished_at is None:
+        # JSON has only what holds it up, and a node of 0.25 knows no more than that.
         # `known_reason` hides a failure, so the execution is still shown.
         reason = cli.call(lambda client: known_reason(client.wait_reason(view.execution_id)))
     response = {**msgspec.to_builtins(view), "payload": payload, "stored": stored._asdict()}
@@ -121,12 +127,17 @@ def _format_output(attempt: AttemptView) -> str:
 @with_reading_client
 def list_executions(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """List the executions in memory, newest first. `search` also finds older ones."""
-    cli.show(cli.collect(Client.executions, limit, **filters), executions_table)
+    show_executions(cli, cli.collect(Client.executions, limit, **filters))
+
+
+def show_executions(cli: CliContext, views: list[ExecutionView]) -> None:
+    """Print executions as a table, or as JSON."""
+    cli.show(views, lambda _: _table(with_reasons(cli, views)))
 
 
 @output.table_of(optional=("attempts", "queue", "reason", "due"), unless_zero=("tenant",))
-def executions_table(view: ExecutionView) -> output.Row:
-    """Render executions as a table."""
+def _table(row: tuple[ExecutionView, WaitReason | None]) -> output.Row:
+    view, reason = row
     return {
         "execution": view.execution_id,
         "queue": view.queue,
@@ -137,11 +148,12 @@ def executions_table(view: ExecutionView) -> output.Row:
         "due": _due_at(view),
         "attempts": f"{attempts_begun(view)}/{view.max_attempts}",
         "reason": view.reason
-        or (view.parked and view.parked.message)
-        or "; ".join(wait.text for wait in view.waiting_for_limits)
-        or describe_waits(view.waiting_for)
-        or running_progress(view)
-        or (view.attempts[-1].message if view.attempts else None),
+        or joined(
+            reason_text(reason),
+            running_progress(view),
+            view.attempts[-1].message if view.attempts else None,
+        ),
+        output.NOTES: remedy_notes(reason),
     }
 
 
@@ -154,9 +166,9 @@ def _format_details(view: ExecutionView, payload: Any, reason: WaitReason | None
         ("task", view.task),
         *describe_payload(payload),
         ("state", _state(view)),
-        ("why it waits", reason and reason.advice),
+        ("why it waits", reason and replace(reason, text=reason_text(reason)).advice),
         *_describe_parked(view),
-        ("waiting for", None if view.parked else describe_waits(view.waiting_for)),
+        ("waiting for", None if _says_all(reason, view) else describe_waits(view.waiting_for)),
         *(("held back", wait.text) for wait in view.waiting_for_limits),
         ("paused since", view.paused and view.paused.since_at),
         ("pause reason", view.paused and view.paused.reason),
@@ -201,6 +213,14 @@ def _format_details(view: ExecutionView, payload: Any, reason: WaitReason | None
         optional=("token", "claimed", "finished"),
     )
     return "\n\n".join([head, attempts, *_describe_dropped(view), *_backtrace(view)])
+
+
+def _says_all(reason: WaitReason | None, view: ExecutionView) -> bool:
+    """Return whether the reason names the only wait of an execution."""
+    waits = view.waiting_for or []
+    if reason is None or len(waits) != 1:
+        return False
+    return bool(waits[0].text) and waits[0].text in reason.text
 
 
 def _describe_parked(view: ExecutionView) -> list[tuple[str, str | None]]:

@@ -6,7 +6,7 @@ import click
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
-from timeball.client.cli.commands.executions import executions_table
+from timeball.client.cli.commands.executions import show_executions
 from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
 from timeball.client.cli.options import option
 from timeball.client.messages import WorkerDetails, WorkerView
@@ -42,7 +42,7 @@ def blocked(cli: CliContext, limit: int) -> None:
 def running(cli: CliContext, /, name: str, limit: int, **read_options: Any) -> None:
     """List the executions that worker NAME holds."""
     views = cli.collect(Client.worker_executions, limit, name=name, **read_options)
-    cli.show(views, executions_table)
+    show_executions(cli, views)
 
 
 @workers.command()

@@ -11,6 +11,7 @@ import click
 from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
+from timeball.client.cli.execution_views import Reasons, reason_text, remedy_notes, wait_reasons
 from timeball.client.cli.options import duration_option, flag, option
 from timeball.client.cli.options.documents import convert, read_json
 from timeball.client.messages import (
@@ -81,7 +82,9 @@ def list_workflows(cli: CliContext, /, limit: int, **filters: Any) -> None:
 def get(cli: CliContext, /, workflow_id: str, timeline: bool, **options: Any) -> None:
     """Show a workflow and its steps: the dead ones, and then the others, parents first."""
     view = cli.call(lambda client: client.workflow(workflow_id, failed_first=True, **options))
-    cli.show(view, lambda _: _details(view, timeline=timeline))
+    unfinished = [one for one in view.steps.values() if one.finished_at is None]
+    reasons = wait_reasons(cli, [one.execution_id for one in unfinished if one.execution_id])
+    cli.show(view, lambda _: _details(view, reasons, timeline=timeline))
     if view.cursor is not None and view.steps:
         output.note("There are more steps; raise --limit, or select some with --state.")
 
@@ -100,7 +103,7 @@ def wait(cli: CliContext, /, workflow_id: str, wait_ms: int | None) -> None:
             workflow_id, state="dead", max_steps=_SHOWN_FAILURES, consistency="strong"
         )
     )
-    cli.show(view, _details)
+    cli.show(view, lambda _: _details(view, {}))
     if view.state != "succeeded":
         outcome = {"running": "is still running", "cancelled": "was cancelled"}
         raise click.ClickException(f"the workflow {outcome.get(view.state, view.state)}")
@@ -145,11 +148,23 @@ def _table(summaries: Sequence[WorkflowSummary]) -> str:
     return output.table(
         ["workflow", "name", "state", "created", "finished", "steps"],
         [
-            (one.workflow_id, one.name, one.state, one.created_at, one.finished_at, _counts(one))
+            (
+                one.workflow_id,
+                one.name,
+                _workflow_state(one),
+                one.created_at,
+                one.finished_at,
+                _counts(one),
+            )
             for one in summaries
         ],
         optional=("finished", "created"),
     )
+
+
+def _workflow_state(workflow: WorkflowSummary) -> str:
+    parked = workflow.parked_steps
+    return f"{workflow.state} ({parked:,} parked)" if parked else workflow.state
 
 
 def _counts(workflow: WorkflowSummary, steps: Iterable[StepView] = ()) -> dict[str, int]:
@@ -163,11 +178,11 @@ def _counts(workflow: WorkflowSummary, steps: Iterable[StepView] = ()) -> dict[s
     return dict(counts)
 
 
-def _details(view: WorkflowView, *, timeline: bool = False) -> str:
+def _details(view: WorkflowView, reasons: Reasons, *, timeline: bool = False) -> str:
     text = output.key_values(
         ("workflow", view.workflow_id),
         ("name", view.name),
-        ("state", view.state),
+        ("state", _workflow_state(view)),
         ("cancel requested", view.cancel_requested or None),
         ("created", view.created_at),
         ("finished", view.finished_at),
@@ -182,12 +197,15 @@ def _details(view: WorkflowView, *, timeline: bool = False) -> str:
     spans = {name: span for name, step in view.steps.items() if (span := _span(step, now_s))}
     if timeline:
         return f"{text}\n\n{_timeline(view, spans)}"
-    rows = [
-        (name, _state(step), _took(spans.get(name)), step.queue, step.execution_id, _detail(step))
-        for name, step in view.steps.items()
-    ]
+    rows = []
+    notes = []
+    for name, step in view.steps.items():
+        reason = reasons.get(step.execution_id or "")
+        detail = reason_text(reason) or _detail(step)
+        took = _took(spans.get(name))
+        rows.append((name, _state(step), took, step.queue, step.execution_id, detail))
+        notes.append([*filter(None, [step.error]), *remedy_notes(reason)])
     headings = ["step", "state", "duration", "queue", "execution", "detail"]
-    notes = [[step.error] if step.error else [] for step in view.steps.values()]
     return f"{text}\n\n{output.table(headings, rows, notes=notes)}"
 
 
@@ -231,8 +249,8 @@ def _timeline(view: WorkflowView, spans: dict[str, _Span]) -> str:
 
 
 def _state(step: StepView) -> str:
-    # The API has no state for a suspended step. It says so in the `reason`.
-    return step.reason if step.reason in ("suspended", "paused") else step.state
+    # The `reason` of a scheduled step says whether it is suspended, paused or parked.
+    return (step.state == "scheduled" and step.reason) or step.state
 
 
 def _detail(step: StepView) -> str:

@@ -31,7 +31,6 @@ from timeball.cluster.health.diagnosis import (
     of_cluster_pause,
 )
 from timeball.cluster.health.many_keys import describe_many_keys, queue_with_most_keys
-from timeball.cluster.health.schedule_health import remedy_if_held_up
 from timeball.cluster.health.unhealthy_schedules import Group
 from timeball.cluster.health.wait_causes import Cause
 from timeball.cluster.health.waiting_runs import filling_memory, filling_queues
@@ -239,20 +238,21 @@ async def _check_schedules(call: ApiCall) -> list[Finding]:
         for cause, group in causes.items() if all(map(call.may_use, queues)) else ():
             if cause == Cause.CLUSTER_PAUSED.text:
                 continue
-            first, size = groups.get((status, cause), (group.first, 0))
-            groups[status, cause] = Group(first, size + group.size)
+            known = groups.get((status, cause)) or group._replace(size=0)
+            groups[status, cause] = known._replace(size=known.size + group.size)
             queues_of.setdefault((status, cause), set()).update(queues)
     found = []
-    for (status, cause), (first, size) in groups.items():
+    for (status, cause), (first, size, health) in groups.items():
         more = f"and {size - 1:,} more are" if size > 1 else "is"
         title = f"Schedule {shown_name(first) or first.id} {more} {status}"
         severity: Severity = "warning" if status == "late" else "critical"
         finding = Finding(
             severity, title, detail=f"{cause.rstrip('.')}.", subject="schedules", id=str(first.id)
         )
-        if remedy := remedy_if_held_up(status, cause):
-            stuck_in = tuple(sorted(queues_of[status, cause]))
-            finding = replace(finding, detail=f"{finding.detail} {remedy}.", stuck_in=stuck_in)
+        if health.remedy:
+            finding = replace(finding, detail=f"{finding.detail} {health.remedy}.")
+        if health.is_held_up:
+            finding = replace(finding, stuck_in=tuple(sorted(queues_of[status, cause])))
         found.append(finding)
     if not survey.is_complete:
         detail = "The next request continues the check."

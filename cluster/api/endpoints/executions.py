@@ -16,13 +16,14 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.client import messages
-from timeball.client.errors import NotFound
+from timeball.client.errors import InvalidRequest, NotFound
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import Endpoints, Reply, prefer
 from timeball.cluster.api.encoding.handler_results import APPLIED, HandlerResult, preferred_wait_s
 from timeball.cluster.api.errors.rejections import MAY_BE_GONE, no_such_execution
 from timeball.cluster.api.views.executions import execution_view, rendered_size
+from timeball.cluster.api.views.wait_reasons import why_it_waits
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.history.lookups import (
     find_execution,
@@ -61,6 +62,10 @@ from timeball.cluster.wire.query import (
 )
 
 endpoints: Final = Endpoints("executions")
+
+_EXECUTIONS: Final = Parameter(
+    "executions", str, f"Up to {messages.MAX_WAIT_REASONS} execution ids, separated by commas."
+)
 
 
 @endpoints.get(
@@ -272,6 +277,34 @@ async def get_wait_reason(call: ApiCall) -> messages.ExecutionWait:
     await call.wait_until_fresh()
     execution = await require_execution(call, call.request.parameters["execution_id"])
     return messages.ExecutionWait(reason_of_execution(call, execution))
+
+
+@endpoints.get(
+    "/v1/wait-reasons",
+    summary="Get why each of some executions is not running",
+    description="""
+    The leader responds. Besides what holds up an execution, this names its ordinary wait, such as
+    for its time or for a message. docs/reference/stuck-jobs.md lists both. An execution is left out
+    if it runs, has ended or is unknown.
+    """,
+    permission=permissions.READ_OR_SUBMIT,
+    prefers_leader=True,
+    parameters=(_EXECUTIONS,),
+    replies={200: Reply(messages.WaitReasons, "The reasons and their remedies.")},
+)
+async def list_wait_reasons(call: ApiCall) -> messages.WaitReasons:
+    ids = call.query.get(_EXECUTIONS.name, "").split(",")
+    if len(ids) > messages.MAX_WAIT_REASONS:
+        raise InvalidRequest.at(_EXECUTIONS.name, f"more than {messages.MAX_WAIT_REASONS} ids")
+    await call.wait_until_fresh()
+    reasons: dict[str, messages.WaitReason] = {}
+    for execution_id in ids:
+        await call.services.time_slice.wait_for_time()
+        execution = call.execution(execution_id)
+        reason = None if execution is None else why_it_waits(call, execution)
+        if reason is not None:
+            reasons[execution_id] = reason
+    return messages.WaitReasons(reasons)
 
 
 async def require_execution(call: ApiCall, text: str) -> Execution:

@@ -268,7 +268,10 @@ def waits_of(caller: Caller, execution: Execution) -> list[messages.Wait] | None
         return None
     pending = pending_calls(execution)
     if table.suspended and not pending:
-        return [messages.Wait(kind="snooze", until_at=render_timestamp(execution.due_ms))]
+        # The state stores the backoff of a parked run like a snooze.
+        text = "its snooze" if table.parked is None else "its next try"
+        until_at = render_timestamp(execution.due_ms)
+        return [messages.Wait(kind="snooze", until_at=until_at, text=text)]
     return [
         messages.Wait(
             kind=KIND_NAMES[one.kind],
@@ -279,11 +282,38 @@ def waits_of(caller: Caller, execution: Execution) -> list[messages.Wait] | None
             limits=_limits_of(caller, one),
             title=_wait_title(_as_shown(caller, table, one)),
             since_at=render_timestamp(one.created_ms),
+            text=_wait_text(_as_shown(caller, table, one)),
         )
         for one in heapq.nsmallest(MAX_WAITS_SHOWN, pending, key=_deadline_ms)
         # This wait is the worker's own: it only starts a slow replay in time for a deadline.
         if not one.name.startswith(RESUME)
     ] or None
+
+
+def wait_state(execution: Execution) -> messages.WaitState | None:
+    """Return how an execution waits, if its state does not say that."""
+    table = execution.table
+    if table is None or execution.state in TERMINAL:
+        return None
+    is_scheduled = execution.state is ExecutionState.SCHEDULED
+    # A pause does not stop an attempt that has begun, so that one keeps its state.
+    if table.pause is not None and (is_scheduled or execution.is_idle):
+        return "paused"
+    if table.parked is not None and is_scheduled:
+        return "parked"
+    if table.suspended or (execution.is_idle and pending_calls(execution)):
+        return "suspended"
+    return None
+
+
+def _wait_text(wait: Checkpoint) -> str:
+    if title := _wait_title(wait):
+        return title
+    if wait.kind is CheckpointKind.ACQUIRE:
+        return f"the limits of {wait.name!r}"
+    if KIND_NAMES[wait.kind] == "receive":
+        return f"message {wait.message!r}"
+    return f"{KIND_NAMES[wait.kind]} {wait.name!r}"
 
 
 def _wait_title(wait: Checkpoint) -> str:

@@ -24,6 +24,7 @@ from timeball.cluster.api.views.durable import (
     parked_view,
     pause_of,
     stream_lengths,
+    wait_state,
     waits_of,
     warnings_of,
 )
@@ -172,6 +173,7 @@ def execution_view(
         scheduled_at=None if run is None else render_timestamp(run.time_ms),
         time_zone=None if run is None else run.time_zone or None,
         previous_success_at=None if run is None else render_optional(run.previous_success_ms or 0),
+        wait_state=None if table is None else wait_state(execution),
     )
 
 

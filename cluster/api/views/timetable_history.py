@@ -14,7 +14,7 @@ from operator import itemgetter
 from msgspec.structs import replace
 
 from timeball.client import messages
-from timeball.cluster.api.views.durable import Caller, waits_of
+from timeball.cluster.api.views.durable import Caller, wait_state, waits_of
 from timeball.cluster.api.views.schedules import begins_with_planned, times_to_skip, upcoming
 from timeball.cluster.schedule.coming_runs import later_runs
 from timeball.cluster.schedule.errors import TimetableError
@@ -268,6 +268,7 @@ def _execution_outcome_view(caller: Caller, execution: Execution, now_ms: int) -
         execution_id=identity,
         state=state,
         waiting_for=waiting_for,
+        wait_state=wait_state(execution),
     )
 
 

@@ -3,11 +3,13 @@
 # Compiled with mypyc.
 
 from collections.abc import Iterator
+from itertools import islice
 from typing import Any, Final, get_args
 
 from timeball.client import messages
 from timeball.client.messages import clip
 from timeball.cluster.api.encoding.payloads import render_result
+from timeball.cluster.api.views.durable import wait_state
 from timeball.cluster.api.views.parents import reason_of
 from timeball.cluster.http.messages import Format
 from timeball.cluster.state.indexes.workflows import shown_error
@@ -30,6 +32,7 @@ WORKFLOW_STATES: Final[dict[str, WorkflowState]] = {
 _STATES: Final = messages.STEP_STATES
 _WHENS: Final[tuple[messages.When, ...]] = get_args(messages.When)
 _WAITING_SHOWN: Final = 100
+_PARKED_COUNTED: Final = 1_000
 _ERROR_CHARS: Final = 200
 _PAGE_BYTES: Final = 1024 * 1024
 _NAME_BYTES: Final = 32
@@ -62,17 +65,30 @@ def running_steps_of(state: StateMachine, workflow: Workflow) -> list[Step]:
     return running_steps(state).get(workflow, []) if workflow.counts[ACTIVE] else []
 
 
-def suspended_steps(state: StateMachine, subgraph: Subgraph, start: int, count: int) -> list[Step]:
-    """Return the suspended ones of `count` steps, from position `start` on."""
+def stopped_steps(state: StateMachine, subgraph: Subgraph, start: int, count: int) -> list[Step]:
+    """Return those of `count` steps, from position `start` on, that have a `wait_state`."""
     states = subgraph.states
     return [
         (subgraph, place)
         for place in range(start, min(start + count, len(states)))
-        if states[place] == ACTIVE and _execution_of(state, subgraph, place).suspended
+        if states[place] == ACTIVE and wait_state(_execution_of(state, subgraph, place))
     ]
 
 
-def summary_fields(workflow: Workflow, running: int = 0) -> dict[str, Any]:
+def parked_steps(state: StateMachine) -> dict[Workflow, int]:
+    """Count the parked steps of each workflow, among the first parked runs of each queue."""
+    counts: dict[Workflow, int] = {}
+    steps_by_job = state.workflows.steps_by_job
+    if state.workflows.running:
+        for runs in state.durable.parked.values():
+            for execution in islice(runs, _PARKED_COUNTED):
+                step = steps_by_job.get(execution.job.id)
+                if step is not None and wait_state(execution) == "parked":
+                    counts[step[0].workflow] = counts.get(step[0].workflow, 0) + 1
+    return counts
+
+
+def summary_fields(workflow: Workflow, running: int = 0, parked: int = 0) -> dict[str, Any]:
     """Return the fields of a `WorkflowSummary`. `running` of the active steps are leased."""
     # The state counts scheduled and leased steps together, as `ACTIVE`.
     counts = workflow.counts.copy()
@@ -89,6 +105,7 @@ def summary_fields(workflow: Workflow, running: int = 0) -> dict[str, Any]:
         "retries": workflow.retries,
         "queues": sorted(workflow.queues),
         "step_counts": {_STATES[state]: count for state, count in enumerate(counts) if count},
+        "parked_steps": parked,
         "started_by": None if origin is None else encode_execution_id(str(origin[0]), origin[1]),
     }
 
@@ -169,14 +186,13 @@ def step_view(
         execution = _execution_of(state, subgraph, place)
         job_id = execution.job.id
         nominal_ms = execution.nominal_ms
-        if current == RUNNING:
+        waiting = None if current == RUNNING else wait_state(execution)
+        if execution.attempts:
             attempt = execution.latest
             fields["started_at"] = render_timestamp(attempt.started_ms or attempt.claimed_ms)
-        elif execution.is_paused:
-            fields["reason"] = "paused"
-        elif execution.suspended:
-            fields["reason"] = "suspended"
-        elif execution.attempts:
+        if waiting is not None:
+            fields["reason"] = waiting
+        elif execution.attempts and current != RUNNING:
             error = execution.latest.error
             if error is not None:
                 text = ": ".join([part for part in (error.error_type, error.message) if part])
@@ -195,7 +211,7 @@ def step_view(
 
 
 def graph_fields(
-    workflow: Workflow, running: list[Step], suspended: list[Step], start: int
+    state: StateMachine, workflow: Workflow, running: list[Step], stopped: list[Step], start: int
 ) -> dict[str, Any]:
     """Return the fields that a `WorkflowGraph` adds to the summary."""
     offsets: dict[Subgraph, int] = {}
@@ -205,8 +221,16 @@ def graph_fields(
         states += subgraph.states
     for subgraph, place in running:
         states[offsets[subgraph] + place] = RUNNING
-    # They were found in earlier loop iterations, so some may have moved on.
-    found = [offsets[subgraph] + place for subgraph, place in suspended if subgraph in offsets]
+    by_wait: dict[str, list[int]] = {"suspended": [], "paused": [], "parked": []}
+    for subgraph, place in stopped:
+        # They were found in earlier loop iterations, so some may have moved on.
+        if subgraph in offsets and states[offsets[subgraph] + place] == ACTIVE:
+            execution = _execution_of(state, subgraph, place)
+            waiting = wait_state(execution)
+            if execution.suspended:
+                by_wait["suspended"].append(offsets[subgraph] + place)
+            if waiting in ("paused", "parked"):
+                by_wait[str(waiting)].append(offsets[subgraph] + place)
     names: list[str] = []
     after: list[list[int]] = []
     added_by: list[int | None] = []
@@ -233,7 +257,7 @@ def graph_fields(
         "names": names,
         "after": after,
         "added_by": added_by,
-        "suspended": [at for at in found if states[at] == ACTIVE],
+        **by_wait,
     }
 
 

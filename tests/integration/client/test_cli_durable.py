@@ -59,16 +59,18 @@ def test_cli_inspects_and_drives_a_durable_execution(urls, cli):
 
         get = ("execution", "get", run, "--consistency", "strong")
         shown = cli(*get)
-        assert re.search(r"(?m)^state +suspended\nwaiting for +sleep 'pause' until 2", shown)
+        assert re.search(
+            r"(?m)^state +suspended\nwhy it waits +It waits for sleep 'pause', until 2", shown
+        )
         assert re.search(r'(?m)^charge\\x1b\[2J +value +done .* {"id":"ch_1"}$', shown)
         assert re.search(r'(?m)^ok +m .* {"by":"ann"}$', shown)
         assert json.loads(cli(*get, "--json"))["stored"]["messages"][0]["value"] == {"by": "ann"}
         job = cli("job", "get", run.partition("-")[0], "--consistency", "strong")
         assert re.search(r"(?m)^executions +suspended\W+1$", job)
         listed = cli("execution", "list", "--state", "suspended", "--consistency", "strong")
-        assert re.search(rf"(?m)^{run} .* suspended .* sleep 'pause' until", listed)
+        assert re.search(rf"(?m)^{run} .* suspended .* sleep 'pause', until", listed)
         found = cli("execution", "search", "state:suspended", "--consistency", "strong")
-        assert re.search(rf"(?m)^{run} .* suspended .* sleep 'pause' until", found)
+        assert re.search(rf"(?m)^{run} .* suspended .* sleep 'pause', until", found)
 
         cli("execution", "end-sleep", run)
         client.fail([Failure(*claim(), non_retryable=True)])

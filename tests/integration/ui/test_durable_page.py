@@ -55,7 +55,7 @@ async def test_an_operator_follows_and_drives_a_durable_execution(open_tab, clus
     tab = await open_tab(cluster.urls[0], reader.key)
     await tab.go("executions?state=suspended")
     listed = tab.page.get_by_role("row").filter(has_text=run)
-    await expect(listed).to_contain_text("Waits for message “approval”")
+    await expect(listed).to_contain_text("It waits for message 'approval'")
     await expect(listed.locator("time")).to_have_count(0)
     await listed.get_by_role("link").click()
     await tab.shows("message “approval”, with no deadline")

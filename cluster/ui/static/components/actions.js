@@ -19,6 +19,7 @@ import { route } from "../lib/router.js";
 import { Store, useStore } from "../lib/store.js";
 import { cloneElement } from "../vendor/preact.js";
 import { useLayoutEffect, useRef, useState } from "../vendor/preact-hooks.js";
+import { advice } from "./advice.js";
 import { conflictNotice, enter, fieldOf, inputOf } from "./conflicts.js";
 import { inputProblem } from "./form-problems.js";
 import { submittedValues } from "./forms.js";
@@ -115,11 +116,11 @@ function isConflict(error) {
 function failureText(error, isFormOpen) {
   if (isConflict(error)) return "This has changed since the page showed it, so nothing was done.";
   if (!(error instanceof ApiError && error.uncertain)) return messageOf(error);
-  const advice =
+  const nextStep =
     isFormOpen && hasUnanswered()
       ? "It is safe to submit this form again."
       : "Check before you try again.";
-  return `${messageOf(error)}. The change may have been applied. ${advice}`;
+  return `${messageOf(error)}. The change may have been applied. ${nextStep}`;
 }
 
 /** @param {unknown} error */
@@ -151,7 +152,7 @@ export function showDialog(content) {
 export function Overlays() {
   const shown = useStore(toasts);
   return html`${useStore(dialog)}
-    <div class="toasts" aria-live="polite">${shown.map(({ tone, text }) => notice(tone, text))}</div>`;
+    <div class="toasts" aria-live="polite">${shown.map(({ tone, text }) => notice(tone, advice(text)))}</div>`;
 }
 
 /** @param {{text: string, subject: string, run: () => Promise<Report>}} props */
@@ -259,7 +260,7 @@ function Dialog({ title, confirm, danger, wide, submit, seen, earlier, children 
       return;
     }
     const ofInput = isConflict(error) ? undefined : inputProblem(error, form.current);
-    setStatus({ busy: false, problem: ofInput ?? notice("bad", failureText(error, true)) });
+    setStatus({ busy: false, problem: ofInput ?? notice("bad", advice(failureText(error, true))) });
   }
 
   /** @param {SubmitEvent} event */

@@ -6,6 +6,7 @@ import { html } from "../lib/html.js";
 import { usePoll } from "../lib/polling.js";
 import { href } from "../lib/router.js";
 import { useState } from "../vendor/preact-hooks.js";
+import { advice } from "./advice.js";
 import { icon } from "./icons.js";
 import { Card, notice } from "./layout.js";
 
@@ -34,7 +35,7 @@ export function Attention({ subject }) {
           ${icon(TONES[each.severity])}
           <div>
             <a href=${pageOf(each)}>${each.title}</a>
-            <span class="muted">${each.detail}</span>
+            <span class="muted">${advice(each.detail, subjectOf(each))}</span>
           </div>
         </li>`,
       )}
@@ -47,6 +48,12 @@ export function Attention({ subject }) {
 function pageOf({ subject, id, cause }) {
   if (cause === "parked") return href("executions", "", { queue: id, state: "parked" });
   return href(subject, id ?? "");
+}
+
+/** @param {Api.Finding} finding */
+function subjectOf({ subject, id }) {
+  const kind = { queues: "queue", limits: "limit", schedules: "schedule" }[subject];
+  return kind ? { [kind]: id } : {};
 }
 
 /**

@@ -7,6 +7,7 @@
 import { messageOf } from "../lib/api.js";
 import { count, duration } from "../lib/format.js";
 import { html } from "../lib/html.js";
+import { advice } from "./advice.js";
 import { notice } from "./layout.js";
 
 /** What is wrong with one field. It has the shape of the node's errors. */
@@ -130,5 +131,5 @@ export function inputProblem(error, form) {
   const element = locate(form, first.field)?.element;
   element?.closest("details")?.setAttribute("open", "");
   element?.focus();
-  return notice("bad", problemText(error, form));
+  return notice("bad", advice(problemText(error, form)));
 }

@@ -4,17 +4,17 @@ import { Card, empty, facts, loaded, notice, PageHeader } from "../../components
 import { reportedProgress } from "../../components/progress.js";
 import { tenantLink } from "../../components/tenants.js";
 import { badge, jsonBlock, link, tags, timestamp } from "../../components/values.js";
+import { reasonNotice, withWaitReasons } from "../../components/wait-reasons.js";
 import { get, path } from "../../lib/api.js";
 import { batchLimits, duration, words } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { href } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
-import { dateTime, dateTimeIn, relative } from "../../lib/time.js";
+import { dateTime, dateTimeIn } from "../../lib/time.js";
 import { useEffect } from "../../vendor/preact-hooks.js";
 import { JobAudit } from "../audit.js";
 import { limitLinks } from "../limits/limits.js";
-import { getWaitReason, reasonNotice } from "../queues/waiting.js";
 import { payloadDetails } from "../tasks/arguments.js";
 import { attemptDetails, attemptSummary, attemptTimeline, droppedAttempts } from "./attempts.js";
 import { Checkpoints, UnreadMessages } from "./checkpoints.js";
@@ -81,8 +81,8 @@ function details(execution, job, run) {
     ${execution.cancel_requested && !finished_at && notice("warning", cancelling(execution))}
     ${execution.warnings?.map((text) => notice("warning", text))}
     ${execution.paused && notice("warning", pausing(execution.paused, waits))}
+    ${!finished_at && withWaitReasons([execution], (reasons) => waiting(execution, reasons[id]))}
     ${execution.parked && parkedCard(execution, execution.parked)}
-    ${!finished_at && !execution.parked && html`<${Waiting} execution=${execution} waits=${waits} />`}
     <div class="card body">${summary(execution, job.data, run)}</div>
     ${checkpoints > 0 && html`<${StepTimeline} key="timeline ${id}" execution=${execution} />`}
     ${execution.streams && html`<${Streams} key="streams ${id}" execution=${execution} />`}
@@ -190,31 +190,18 @@ function pausing({ since_at, reason }, waits) {
   return waits ? since : `${since} It runs until its next checkpoint or the end of this attempt.`;
 }
 
-/** @param {{execution: Api.ExecutionView, waits: boolean}} props */
-function Waiting({ execution, waits }) {
-  const { execution_id: id, due, paused, waiting_for_limits: limits } = execution;
-  const { data: reason } = usePoll(() => getWaitReason(id), [id], 2_000);
-  // The execution itself describes a pause or a named limit more precisely.
-  const showsReason = reason && (reason.stuck || !(paused || limits?.length));
-  return html`
-    ${showsReason && reasonNotice(reason)}
-    ${waits && !paused && !(due && reason?.stuck) && waiting(execution)}`;
-}
-
-/** @param {Api.ExecutionView} execution */
-function waiting(execution) {
-  const { queue, due, due_at, state, waiting_for, waiting_for_limits: limits } = execution;
-  if (limits?.length) return notice("warning", limits.map(({ text }) => `${text}.`).join(" "));
-  if (waiting_for && !due) return notice("info", waitList(waiting_for));
-  if (!due)
-    return notice(
-      "info",
-      `${state === "retry" ? "The next attempt" : "It"} is due ${relative(due_at)}.`,
-    );
-  return notice(
-    "info",
-    `${waiting_for ? "Its wait ended at" : "It has been due since"} ${dateTime(due_at)}, and ${waiting_for ? "it " : ""}waits in queue ${queue}.`,
-  );
+/**
+ * @param {Api.ExecutionView} execution
+ * @param {Api.WaitReason | undefined} reason
+ */
+function waiting(execution, reason) {
+  const { execution_id: id, queue, due, parked, waiting_for: waits } = execution;
+  // The reason names one call at most.
+  const isNamed = waits?.length === 1 && (!reason || reason.text.includes(waits[0].text ?? ""));
+  return [
+    reason && reasonNotice(reason, { queue, execution: id }),
+    waits && !isNamed && !due && !parked && notice("info", waitList(waits)),
+  ];
 }
 
 /**

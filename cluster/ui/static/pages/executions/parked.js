@@ -34,8 +34,8 @@ export function parkedCard(execution, parked) {
   return html`<${Card} title="Parked" aside=${controls}>
     <div class="body stack">
       <p>
-        Its replay differs from its checkpoints, so it has done nothing new. A rollback cures it.
-        You can also ${difference && "let it go on, "}retry it from a checkpoint below, or cancel it.
+        It has done nothing new. You can ${difference && "let it go on, "}retry it from a checkpoint
+        below, or cancel it.
       </p>
       ${facts([
         ...calls(parked),

@@ -4,13 +4,14 @@ import { Card, empty, loaded } from "../../components/layout.js";
 import { table } from "../../components/table.js";
 import { tenantColumn } from "../../components/tenants.js";
 import { ago, badge, taskName } from "../../components/values.js";
+import { reasonLine, withWaitReasons } from "../../components/wait-reasons.js";
 import { get } from "../../lib/api.js";
 import { duration, words } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { href } from "../../lib/router.js";
 import { now, toMs } from "../../lib/time.js";
-import { dueAt, parkedSummary, shownState, waitSummary } from "./waits.js";
+import { dueAt, shownState } from "./waits.js";
 
 /** @param {Api.AttemptView | undefined} attempt */
 export function attemptMs(attempt) {
@@ -55,16 +56,19 @@ function identity({ execution_id: id, task, job_name, step }) {
   return html`<a href=${href("executions", id)}>${taskName(name || id)}</a>${name && html`<small>${id}</small>`}`;
 }
 
-/** @param {Api.FoundExecution} execution */
-function content(execution) {
-  const { summary, reason, waiting_for, parked } = execution;
+/**
+ * @param {Api.FoundExecution} execution
+ * @param {Api.WaitReason | undefined} whyItWaits
+ */
+function content(execution, whyItWaits) {
+  const { execution_id, queue, summary, reason } = execution;
   const error = currentError(execution);
-  const usual = error || (waiting_for ? waitSummary(waiting_for) : words(reason));
-  const outcome = parked ? parkedSummary(parked) : usual;
+  const outcome = error || words(reason);
   return [
     summary && html`<code class="arguments">${summary}</code>`,
     outcome &&
       html`<small class=${error ? "problem bad" : null} title=${outcome}>${outcome}</small>`,
+    reasonLine(whyItWaits, { queue, execution: execution_id }),
   ];
 }
 
@@ -74,6 +78,17 @@ function content(execution) {
  * @param {(execution: Api.FoundExecution) => unknown} [checkbox] Selects a row.
  */
 export function executionTable(label, executions, checkbox) {
+  const unfinished = executions.filter((one) => !one.finished_at);
+  return withWaitReasons(unfinished, (reasons) => render(label, executions, reasons, checkbox));
+}
+
+/**
+ * @param {string} label
+ * @param {Api.FoundExecution[]} executions
+ * @param {import("../../components/wait-reasons.js").Reasons} reasons
+ * @param {(execution: Api.FoundExecution) => unknown} [checkbox]
+ */
+function render(label, executions, reasons, checkbox) {
   const finished = executions.filter((one) => one.finished_at).length;
   const time = finished === executions.length ? "Finished" : finished ? "Finished or due" : "Due";
   return table(label, executions, rowKey, [
@@ -86,7 +101,11 @@ export function executionTable(label, executions, checkbox) {
           : identity(one),
     },
     { title: "State", cell: (one) => badge(shownState(one)) },
-    { title: "Arguments and error", kind: "fill below content", cell: content },
+    {
+      title: "Arguments and error",
+      kind: "fill below content",
+      cell: (one) => content(one, one.finished_at ? undefined : reasons[one.execution_id]),
+    },
     tenantColumn(executions, (one) => one.tenant),
     {
       title: "Queue and worker",

@@ -6,6 +6,7 @@ import { memoryUse } from "../../components/progress.js";
 import { rangePicker, StatisticsCharts } from "../../components/statistics.js";
 import { pager, table } from "../../components/table.js";
 import { badge, link, tally } from "../../components/values.js";
+import { reasonNotice } from "../../components/wait-reasons.js";
 import { bytes, count, duration } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
@@ -15,7 +16,7 @@ import { RunningActions } from "../bulk/actions.js";
 import { emptyQueueButton } from "../bulk/start.js";
 import { LatestExecutions } from "../executions/results.js";
 import { queueControls } from "./controls.js";
-import { getQueue, getQueues, rateText, reasonNotice } from "./waiting.js";
+import { getQueue, getQueues, rateText } from "./waiting.js";
 
 /** @import {Route} from "../../lib/router.js" */
 /** @import {Queue} from "./waiting.js" */
@@ -97,10 +98,12 @@ export function queueTable(queues, full) {
  */
 function stateBadges(queue) {
   const { state, ready, wait_reason: reason } = queue;
+  const isPaused = state === "paused" || queue.cluster_paused;
   const badges = [
     state !== "active" && badge(state),
+    queue.cluster_paused && badge("cluster paused", "warning"),
     reason?.stuck && badge("stuck", "bad"),
-    reason && !reason.stuck && state !== "paused" && badge("held back", "warning"),
+    reason && !reason.stuck && !isPaused && badge("held back", "warning"),
     isNearQuota(queue) && badge("near quota", "warning"),
   ].filter(Boolean);
   if (!badges.length) return badge(state, ready === null ? "neutral" : "good");
@@ -140,7 +143,7 @@ export function QueuePage({ id }) {
 function queueDetails(queue) {
   const { waiting, suspended, due, running, dead } = tallies(queue);
   return html`
-    ${queue.wait_reasons?.map(reasonNotice)}
+    ${queue.wait_reasons?.map((reason) => reasonNotice(reason, { queue: queue.name }))}
     <div class="card body">
       ${facts([
         ["Waiting", waiting],

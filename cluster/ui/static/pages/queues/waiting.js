@@ -1,9 +1,7 @@
-/** Loads queues, with the wait of their oldest due execution, and says why jobs wait. */
+/** Loads queues, with the wait of their oldest due execution. */
 
-import { notice } from "../../components/layout.js";
-import { ApiError, get, path } from "../../lib/api.js";
+import { get, path } from "../../lib/api.js";
 import { count, duration } from "../../lib/format.js";
-import { html } from "../../lib/html.js";
 import { now } from "../../lib/time.js";
 
 /**
@@ -29,30 +27,6 @@ export async function getQueues(query) {
   /** @type {Api.QueueList} */
   const { queues, cursor } = await get("v1/queues", query);
   return { queues: queues.map(withWait), cursor };
-}
-
-/**
- * Returns what holds up an execution; null if nothing does, or if it is gone.
- * @param {string} id
- * @returns {Promise<Api.WaitReason | null>}
- */
-export async function getWaitReason(id) {
-  try {
-    return (await get(path`v1/executions/${id}/wait-reason`)).wait_reason;
-  } catch (error) {
-    if (error instanceof ApiError && error.status === 404) return null;
-    throw error;
-  }
-}
-
-/** @param {Api.WaitReason} reason */
-export function reasonNotice({ stuck, severity, text, remedy }) {
-  const calm = severity === "info" ? "info" : "warning";
-  const advice = remedy?.split("`").map((part, at) => (at % 2 ? html`<code>${part}</code>` : part));
-  return notice(
-    stuck ? "bad" : calm,
-    html`<strong>${stuck ? "Stuck" : "Held back"}.</strong> ${text}. ${advice && [advice, "."]}`,
-  );
 }
 
 /** @param {Api.RateLimit} limit */

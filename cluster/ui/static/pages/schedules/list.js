@@ -1,6 +1,7 @@
 /** The list of schedules, with its filters. */
 
 import { dialogButton } from "../../components/actions.js";
+import { advice } from "../../components/advice.js";
 import { nameField } from "../../components/completion.js";
 import { choice, field, filterForm } from "../../components/forms.js";
 import { empty, loaded, notice, PageHeader } from "../../components/layout.js";
@@ -88,17 +89,20 @@ function noSchedules(filtered) {
     ? empty("No schedules match", "A part of a name is enough. A task or a queue must match whole.")
     : empty(
         "No schedules",
-        html`Create one with <code>timeball job create --cron "0 3 * * *"</code>.`,
+        canSomewhere("submit") && "Create one with “New schedule”, or declare it in your code.",
       );
 }
 
 /** @param {Api.ScheduleView} schedule */
-function healthCell({ health, state }) {
+function healthCell({ health, state, job }) {
   if (!health) return badge(state);
   const at = health.last_success_at;
+  const about = { queue: job.queue, schedule: job.job_id };
+  const remedy = health.status === "blocked" &&
+    health.remedy && [". ", advice(health.remedy, about)];
   return html`${badge(health.status)}
     ${" "}<span class="muted">${at ? ["succeeded ", ago(at)] : "no success yet"}</span>
-    ${health.cause && html`<small>${health.cause}</small>`}`;
+    ${health.cause && html`<small class="reason">${health.cause}${remedy}</small>`}`;
 }
 
 /** @param {{schedules: Api.ScheduleView[]}} props */

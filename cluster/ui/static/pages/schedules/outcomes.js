@@ -4,7 +4,6 @@ import { toneOf } from "../../components/values.js";
 import { plural, words } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { dateTimeIn } from "../../lib/time.js";
-import { shownState, waitSummary } from "../executions/waits.js";
 
 export const STRIP_LENGTH = 20;
 
@@ -42,12 +41,13 @@ const FATES = {
  */
 export function stateOf(outcome) {
   const { fate } = outcome;
-  return ["coalesced", "missed", "planned"].includes(fate) ? fate : (shownState(outcome) ?? fate);
+  return ["coalesced", "missed", "planned"].includes(fate)
+    ? fate
+    : (outcome.wait_state ?? outcome.state ?? fate);
 }
 
 /** @param {Api.FateView} outcome */
-export function explanation({ fate, reason, state, waiting_for }) {
-  if (waiting_for) return `${waitSummary(waiting_for)}.`;
+export function explanation({ fate, reason, state }) {
   if (state === "dead") return DEATHS[reason] ?? `It failed: ${words(reason)}.`;
   return (fate !== "missed" && REASONS[reason]) || FATES[fate] || words(reason);
 }

@@ -1,9 +1,11 @@
 /** The page of one schedule: its settings, its next runs, and what became of the past ones. */
 
 import { actionButton, dialogButton } from "../../components/actions.js";
+import { advice } from "../../components/advice.js";
 import { Card, empty, facts, loaded, notice, PageHeader } from "../../components/layout.js";
 import { table } from "../../components/table.js";
 import { ago, badge, link, toneOf } from "../../components/values.js";
+import { reasonLine, withWaitReasons } from "../../components/wait-reasons.js";
 import { get, path } from "../../lib/api.js";
 import { count, duration, plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
@@ -21,6 +23,8 @@ import { CATCH_UP, editDialog, OVERLAP, ownerOf, scheduleOf } from "./editor.js"
 import { explanation, outcomeStrip, stateOf } from "./outcomes.js";
 import { fireList } from "./preview.js";
 import { Why } from "./why.js";
+
+const UNFINISHED = ["scheduled", "retry", "leased", "running"];
 
 /** @param {string} idOrName */
 async function load(idOrName) {
@@ -89,6 +93,7 @@ function details({ job, explained, schedule }, at) {
   const { stopped } = explained.timetable;
   const waits = afterEnd && job.state === "active" && !paused && !parked && !stopped;
   const trouble = !parked && !stopped && !(paused && health?.status === "paused") && health?.cause;
+  const about = { queue: job.queue, schedule: job.job_id };
   const all = html`<a href=${href("executions", "", { job: job.job_id })}>Search all runs</a>`;
   const edit =
     job.state === "active" &&
@@ -97,7 +102,7 @@ function details({ job, explained, schedule }, at) {
   return html`
     ${parked && notice("bad", html`<strong>The schedule has stopped.</strong> ${parked}. Edit or resume it.`)}
     ${stopped && notice("warning", html`<strong>The schedule has stopped:</strong> ${stopped}. It returns when code declares it again.`)}
-    ${trouble && notice(toneOf(health.status) === "bad" ? "bad" : "warning", trouble)}
+    ${trouble && notice(toneOf(health.status) === "bad" ? "bad" : "warning", health.remedy ? [`${trouble}. `, advice(health.remedy, about), "."] : trouble)}
     ${paused && notice("warning", html`<strong>Paused since ${dateTime(paused.since_at)}.</strong> ${resumes_at && `It resumes at ${dateTime(resumes_at)}. `}${paused.reason && `Reason: ${paused.reason}`}`)}
     ${skips.length > 0 && notice("info", html`<strong>It skips ${plural(skips.length, "run")}:</strong> ${skips.map((at) => dateTime(at)).join("; ")}`)}
     <div class="card body">
@@ -142,21 +147,32 @@ function details({ job, explained, schedule }, at) {
  */
 function pastTable(job, past, zone) {
   if (!past.length) return empty("It has not run yet");
-  return table("Recent runs", past, (one) => `${one.first_at} ${one.fate}`, [
-    {
-      title: zone ? `Time in ${zone}` : "Time",
-      cell: ({ execution_id: id, last_at, first_at, count: times }) => [
-        id ? link("executions", id, dateTimeIn(last_at, zone)) : dateTimeIn(last_at, zone),
-        times > 1 &&
-          html`<small>${plural(times, "time")} since ${dateTimeIn(first_at, zone)}</small>`,
-      ],
-    },
-    { title: "Outcome", cell: (one) => badge(stateOf(one)) },
-    { title: "Why", kind: "fill wrap muted below", cell: explanation },
-    canBackfill(job) && {
-      title: "Actions",
-      kind: "actions",
-      cell: (one) => runAgainButton(job, one, zone),
-    },
-  ]);
+  const unfinished = past.filter(({ state }) => UNFINISHED.includes(state ?? ""));
+  return withWaitReasons(unfinished, (reasons) =>
+    table("Recent runs", past, (one) => `${one.first_at} ${one.fate}`, [
+      {
+        title: zone ? `Time in ${zone}` : "Time",
+        cell: ({ execution_id: id, last_at, first_at, count: times }) => [
+          id ? link("executions", id, dateTimeIn(last_at, zone)) : dateTimeIn(last_at, zone),
+          times > 1 &&
+            html`<small>${plural(times, "time")} since ${dateTimeIn(first_at, zone)}</small>`,
+        ],
+      },
+      { title: "Outcome", cell: (one) => badge(stateOf(one)) },
+      {
+        title: "Why",
+        kind: "fill wrap muted below",
+        cell: (one) =>
+          reasonLine(reasons[one.execution_id ?? ""], {
+            queue: job.queue,
+            execution: one.execution_id,
+          }) ?? explanation(one),
+      },
+      canBackfill(job) && {
+        title: "Actions",
+        kind: "actions",
+        cell: (one) => runAgainButton(job, one, zone),
+      },
+    ]),
+  );
 }

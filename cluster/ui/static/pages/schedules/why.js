@@ -3,17 +3,17 @@
 import { field, formValues } from "../../components/forms.js";
 import { Card, loaded, notice } from "../../components/layout.js";
 import { link } from "../../components/values.js";
+import { getWaitReasons, reasonText } from "../../components/wait-reasons.js";
 import { get, path } from "../../lib/api.js";
 import { duration } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { hrefWith, navigate } from "../../lib/router.js";
-import { dateTime, fromInput, toInput, toMs, zoneName } from "../../lib/time.js";
+import { fromInput, toInput, toMs, zoneName } from "../../lib/time.js";
 import { errorText } from "../executions/results.js";
-import { getWaitReason } from "../queues/waiting.js";
 import { explanation, stateOf } from "./outcomes.js";
 
-/** @typedef {{tone: "good" | "info" | "warning" | "bad", text: string, execution?: string}} Answer */
+/** @typedef {{tone: "good" | "info" | "warning" | "bad", text: string, why?: unknown, execution?: string}} Answer */
 
 /**
  * Explains what happened in the minute that starts at `atMs`.
@@ -46,11 +46,12 @@ async function answer(job, atMs) {
  */
 async function answerFromRun(id) {
   /** @type {Api.ExecutionView} */
-  const { attempts, state, nominal_at, scheduled_at, due, due_at, queue, waiting_for } = await get(
-    path`v1/executions/${id}`,
-  );
+  const execution = await get(path`v1/executions/${id}`);
+  const { attempts, state, nominal_at, scheduled_at, finished_at, queue } = execution;
+  const reason = finished_at ? undefined : (await getWaitReasons([id]))[id];
+  const why = reason && [" ", reasonText(reason, { queue, execution: id })];
   /** @type {(tone: Answer["tone"], text: string) => Answer} */
-  const say = (tone, text) => ({ tone, text, execution: id });
+  const say = (tone, text) => ({ tone: reason?.stuck ? "bad" : tone, text, why, execution: id });
   if (attempts.length) {
     const lagMs = Math.max(toMs(attempts[0].claimed_at) - toMs(scheduled_at ?? nominal_at), 0);
     // The first attempt may no longer be kept.
@@ -58,17 +59,12 @@ async function answerFromRun(id) {
       attempts[0].number > 1 ? "It did run" : `It did run, ${duration(lagMs)} after its time`;
     if (state === "succeeded") return say("good", `${ran}, and succeeded.`);
     if (state === "cancelled") return say("warning", `${ran}, and was cancelled.`);
-    if (waiting_for) return say("info", `${ran}, and is suspended.`);
+    if (execution.wait_state) return say("info", `${ran}, and is ${execution.wait_state}.`);
     if (state !== "dead") return say("info", `${ran}, and has not finished.`);
     return say("bad", `${ran}, and failed. ${errorText(attempts[attempts.length - 1])}`);
   }
   if (state === "cancelled") return say("warning", "It was cancelled before it started.");
-  if (!due) return say("info", `It is not due until ${dateTime(due_at)}.`);
-  const reason = await getWaitReason(id);
-  return say(
-    "warning",
-    `It fired, and still waits in queue ${queue}. ${reason ? `${reason.text}.` : ""}`,
-  );
+  return say(execution.due ? "warning" : "info", "It has not started.");
 }
 
 /** @param {SubmitEvent} event */
@@ -97,7 +93,7 @@ export function Why({ job, at = "" }) {
           found &&
           notice(
             found.tone,
-            html`${found.text} ${found.execution && link("executions", found.execution, "Open the execution")}`,
+            html`${found.text}${found.why} ${found.execution && link("executions", found.execution, "Open the execution")}`,
           ),
       )}
     </div>

@@ -12,9 +12,11 @@ import { BLOCK_INSET, layOut, pathOf } from "./layout.js";
 
 /** @import {Box} from "./layout.js" */
 
+export const WAIT_STATES = /** @type {const} */ (["suspended", "paused", "parked"]);
+
 /**
- * The digits of a graph's `states` are positions in this list. The last is not in the API.
- * @satisfies {[...Api.StepStateValues, "suspended"]}
+ * The digits of a graph's `states` are positions in this list. The API uses the first seven.
+ * @satisfies {[...Api.StepStateValues, ...typeof WAIT_STATES]}
  * @type {string[]}
  */
 export const STEP_STATES = [
@@ -25,22 +27,34 @@ export const STEP_STATES = [
   "dead",
   "cancelled",
   "skipped",
-  "suspended",
+  ...WAIT_STATES,
 ];
 
 /**
- * Gives the suspended steps, which the API calls scheduled, a state of their own.
+ * Gives the steps with a wait state, which the API counts as scheduled, a state of their own.
  * @param {Api.WorkflowGraph} graph
  * @returns {Api.WorkflowGraph}
  */
-export function withSuspended(graph) {
-  const { suspended = [], step_counts: counts } = graph;
-  if (!suspended.length) return graph;
+export function withWaitStates(graph) {
   const states = [...graph.states];
-  for (const step of suspended) states[step] = String(STEP_STATES.indexOf("suspended"));
-  const scheduled = counts.scheduled - suspended.length;
-  const step_counts = { ...counts, scheduled, suspended: suspended.length };
+  const step_counts = { ...graph.step_counts };
+  // A paused or parked step may be suspended too, so those come last.
+  for (const state of WAIT_STATES) {
+    for (const step of graph[state] ?? []) {
+      step_counts[STEP_STATES[Number(states[step])]] -= 1;
+      step_counts[state] = (step_counts[state] ?? 0) + 1;
+      states[step] = String(STEP_STATES.indexOf(state));
+    }
+  }
   return { ...graph, states: states.join(""), step_counts };
+}
+
+/**
+ * The `reason` of a scheduled step is its wait state.
+ * @param {Api.StepView} step
+ */
+export function stateOfStep({ state, reason }) {
+  return (state === "scheduled" && reason) || state;
 }
 
 /** @param {{graph: Api.WorkflowGraph, selected?: string}} props */
@@ -52,7 +66,7 @@ export function Graph({ graph, selected }) {
 
   // Bring the chosen step into view. At first, that is the one that failed or is in progress.
   useLayoutEffect(() => {
-    const places = ["dead", "running", "scheduled", "suspended"].map((state) =>
+    const places = ["dead", "parked", "running", "scheduled", "suspended", "paused"].map((state) =>
       states.indexOf(String(STEP_STATES.indexOf(state))),
     );
     const box = layout.boxOf[[chosen, ...places].find((place) => place >= 0) ?? 0];

@@ -39,15 +39,22 @@ export function WorkflowsPage({ query: { name, queue, state, job, cursor } }) {
 }
 
 /** @param {Api.WorkflowSummary} workflow */
+export function stateBadges({ state, parked_steps: parked }) {
+  return [badge(state), parked ? [" ", badge(`${count(parked)} parked`, "bad")] : null];
+}
+
+/** @param {Api.WorkflowSummary} workflow */
 export function elapsed({ created_at, finished_at }) {
   return duration(Math.max(toMs(finished_at ?? now()) - toMs(created_at), 0));
 }
 
 /** @param {Api.WorkflowSummary} workflow */
-export function progress({ step_counts: counts }) {
+export function progress(workflow) {
+  const counts = workflow.step_counts;
   const total = Object.values(counts).reduce((sum, each) => sum + each, 0);
   const ended = ENDED.reduce((sum, state) => sum + (counts[state] ?? 0), 0);
-  const scheduled = counts.suspended ? "scheduled" : "scheduled or suspended";
+  // Only the graph of a workflow tells its scheduled steps apart.
+  const scheduled = "states" in workflow ? "scheduled" : "scheduled, suspended, paused or parked";
   const label = Object.entries(counts)
     .filter(([, each]) => each)
     .map(([state, each]) => `${count(each)} ${state === "scheduled" ? scheduled : state}`)
@@ -71,7 +78,7 @@ function workflowTable(workflows) {
       cell: ({ workflow_id: id, name }) =>
         html`${link("workflows", id, name || id)} <span class="muted">${name && id}</span>`,
     },
-    { title: "State", cell: (one) => badge(one.state) },
+    { title: "State", cell: stateBadges },
     { title: "Steps", kind: "optional", cell: progress },
     { title: "Queues", kind: "optional", cell: (one) => tags(one.queues) },
     { title: "Started", kind: "number", cell: (one) => ago(one.created_at) },

@@ -1,8 +1,9 @@
-/** A workflow's steps, the failed ones first: a list with errors and durations, and a timeline. */
+/** A workflow's steps, the failed and parked ones first: a list with errors and durations, and a timeline. */
 
 import { Card, empty, segments } from "../../components/layout.js";
 import { table } from "../../components/table.js";
 import { badge, taskName, toneOf } from "../../components/values.js";
+import { reasonLine, withWaitReasons } from "../../components/wait-reasons.js";
 import { get, path } from "../../lib/api.js";
 import { count, duration } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
@@ -10,10 +11,12 @@ import { usePoll } from "../../lib/polling.js";
 import { hrefWith } from "../../lib/router.js";
 import { dateTime, now, toMs } from "../../lib/time.js";
 import { useMemo, useState } from "../../vendor/preact-hooks.js";
-import { STEP_STATES } from "./graph.js";
+import { STEP_STATES, stateOfStep, WAIT_STATES } from "./graph.js";
 
 /** @typedef {{name: string, state: string, details?: Api.StepView}} Row */
 
+/** The states that are listed before the others, the most urgent one last. */
+const FIRST = ["parked", "dead"];
 const SHOWN_STEPS = 50;
 const MAX_PAGE = 1_000;
 /** Up to this many steps are read one by one in a poll. */
@@ -25,17 +28,15 @@ const SINGLE_READS = 8;
  * @param {Row[]} rows
  * @param {Map<string, Api.StepView>} known
  * @param {boolean} leading Whether the rows are the first ones of their states.
- * @param {number} suspended How many steps the API lists among the scheduled ones.
  */
-async function loadDetails(id, rows, known, leading, suspended) {
-  const unread = new Set(
-    rows.filter(
-      ({ name, state }) =>
-        state === "running" ||
-        (state === "scheduled" && leading) ||
-        (!["waiting", "scheduled", "suspended"].includes(state) &&
-          known.get(name)?.state !== state),
-    ),
+async function loadDetails(id, rows, known, leading) {
+  /** @param {Row} row */
+  function isUnknown({ name, state }) {
+    const details = known.get(name);
+    return state !== "waiting" && !(details && stateOfStep(details) === state);
+  }
+  const unread = rows.filter(
+    (row) => row.state === "running" || (row.state === "scheduled" && leading) || isUnknown(row),
   );
   /** @param {import("../../lib/api.js").Query} query */
   async function read(query) {
@@ -44,16 +45,10 @@ async function loadDetails(id, rows, known, leading, suspended) {
     for (const [name, step] of Object.entries(steps)) known.set(name, step);
     return { cursor, amount: Object.keys(steps).length };
   }
-  if (!leading) {
-    const wanted = [...unread].sort(
-      (a, b) => Number(known.has(a.name)) - Number(known.has(b.name)),
-    );
-    await Promise.all(wanted.slice(0, SINGLE_READS).map(({ name }) => read({ step: name })));
-    return true;
-  }
-  for (const state of new Set([...unread].map((row) => row.state))) {
-    let left = rows.filter((row) => row.state === state).length;
-    if (state === "scheduled") left += Math.min(suspended, MAX_PAGE);
+  /** @param {Row} row */
+  const listedAs = ({ state }) => (WAIT_STATES.some((one) => one === state) ? "scheduled" : state);
+  for (const state of new Set(leading ? unread.map(listedAs) : [])) {
+    let left = rows.filter((row) => listedAs(row) === state).length;
     /** @type {string | null} */
     let cursor = null;
     do {
@@ -62,6 +57,11 @@ async function loadDetails(id, rows, known, leading, suspended) {
       left -= page.amount;
     } while (cursor && left > 0);
   }
+  // The API lists the steps with a wait state among the scheduled ones, perhaps far behind others.
+  const wanted = (leading ? unread.filter(isUnknown) : unread).sort(
+    (a, b) => Number(isUnknown(b)) - Number(isUnknown(a)),
+  );
+  await Promise.all(wanted.slice(0, SINGLE_READS).map(({ name }) => read({ step: name })));
   return true;
 }
 
@@ -93,16 +93,16 @@ export function Steps({ graph, state }) {
   const matches = names
     .map((name, step) => ({ name, state: STEP_STATES[Number(states[step])] }))
     .filter((row) => (!state || row.state === state) && row.name.includes(search))
-    .sort((a, b) => Number(b.state === "dead") - Number(a.state === "dead"));
+    .sort((a, b) => FIRST.indexOf(b.state) - FIRST.indexOf(a.state));
   const shown = matches.slice(0, limit);
   const polled = usePoll(
-    () => loadDetails(id, shown, known, !search, counts.suspended ?? 0),
+    () => loadDetails(id, shown, known, !search),
     [id, graph.retries, shown],
     2_000,
   );
   const rows = shown.map((row) => {
     const details = known.get(row.name);
-    return { ...row, details: details?.state === row.state ? details : undefined };
+    return { ...row, details: details && stateOfStep(details) === row.state ? details : undefined };
   });
   const filters = [undefined, ...STEP_STATES.filter((each) => counts[each] || each === state)].map(
     (each) => ({
@@ -133,18 +133,30 @@ export function Steps({ graph, state }) {
 
 /** @param {Row[]} rows */
 function stepTable(rows) {
-  const failed = rows.some(({ details }) => details?.error);
-  return table("Steps", rows, (row) => row.name, [
-    { title: "Step", kind: failed ? "" : "fill", cell: stepLink },
-    { title: "State", cell: ({ state }) => badge(state) },
-    { title: "Duration", kind: "number", cell: took },
-    failed && {
-      title: "Error",
-      kind: "fill wrap below",
-      cell: ({ details }) =>
-        details?.error && html`<span class="problem bad mono clamped">${details.error}</span>`,
-    },
-  ]);
+  const unfinished = rows.flatMap(({ state, details }) =>
+    details && !details.finished_at ? [{ execution_id: details.execution_id, state }] : [],
+  );
+  return withWaitReasons(unfinished, (reasons) => {
+    const reasonOf = (/** @type {Row} */ { details }) => reasons[details?.execution_id ?? ""];
+    const failed = rows.some(({ details }) => details?.error);
+    const waits = rows.some(reasonOf);
+    return table("Steps", rows, (row) => row.name, [
+      { title: "Step", kind: failed || waits ? "" : "fill", cell: stepLink },
+      { title: "State", cell: ({ state }) => badge(state) },
+      { title: "Duration", kind: "number", cell: took },
+      (failed || waits) && {
+        title: waits ? "Why" : "Error",
+        kind: "fill wrap below",
+        cell(row) {
+          const { error, queue, execution_id: execution } = row.details ?? {};
+          return [
+            error && html`<span class="problem bad mono clamped">${error}</span>`,
+            reasonLine(reasonOf(row), { queue, execution }),
+          ];
+        },
+      },
+    ]);
+  });
 }
 
 /** @param {Row[]} rows */

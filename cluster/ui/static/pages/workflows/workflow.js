@@ -4,13 +4,14 @@ import { caveat, dialogButton, formDialog } from "../../components/actions.js";
 import { checkbox } from "../../components/forms.js";
 import { Card, empty, facts, loaded, notice, PageHeader } from "../../components/layout.js";
 import { badge, jsonBlock, link, tags, timestamp } from "../../components/values.js";
+import { reasonNotice, withWaitReasons } from "../../components/wait-reasons.js";
 import { get, path, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { hrefWith } from "../../lib/router.js";
 import { canSteer } from "../../lib/session.js";
-import { Graph, STEP_STATES, withSuspended } from "./graph.js";
-import { elapsed, progress } from "./list.js";
+import { Graph, STEP_STATES, stateOfStep, withWaitStates } from "./graph.js";
+import { elapsed, progress, stateBadges } from "./list.js";
 import { retryDialog, stepList } from "./retry.js";
 import { Steps } from "./steps.js";
 
@@ -43,10 +44,10 @@ async function loadGraph(id, known) {
 /** @param {import("../../lib/router.js").Route} route */
 export function WorkflowPage({ id, query: { step, state } }) {
   /** @type {import("../../lib/polling.js").Polled<Api.WorkflowGraph>} */
-  const polled = usePoll((known) => loadGraph(id, known).then(withSuspended), [id], 2_000);
+  const polled = usePoll((known) => loadGraph(id, known).then(withWaitStates), [id], 2_000);
   const { data } = polled;
   return html`
-    <${PageHeader} title=${data?.name || id} parent=${["workflows", "Workflows"]} status=${data && badge(data.state)}
+    <${PageHeader} title=${data?.name || id} parent=${["workflows", "Workflows"]} status=${data && stateBadges(data)}
       subtitle=${data?.name && id}>
       ${data?.queues.every(canSteer) && controls(data)}
     <//>
@@ -92,7 +93,7 @@ function cancelDialog({ workflow_id: id, names, states }) {
       : caveat("It had already ended, or been cancelled.");
   }
   const begun = names.filter((_, step) =>
-    ["running", "suspended"].includes(STEP_STATES[Number(states[step])]),
+    ["running", "suspended", "parked"].includes(STEP_STATES[Number(states[step])]),
   );
   const cutOff = html`<strong>These steps have begun:</strong> ${stepList(begun)}. Those that are
     ${" "}cancelled lose their checkpoints: a retry starts them from the beginning.`;
@@ -112,6 +113,15 @@ function stepLinks(names = []) {
   return links.length ? [links, names.length > SHOWN_PARENTS && "and more"] : null;
 }
 
+/** @param {Api.StepView} step */
+function whyItWaits(step) {
+  const { execution_id: execution, queue } = step;
+  return withWaitReasons([{ execution_id: execution, state: stateOfStep(step) }], (reasons) => {
+    const reason = reasons[execution ?? ""];
+    return reason && reasonNotice(reason, { queue, execution });
+  });
+}
+
 /** @param {{id: string, name: string}} props */
 function Step({ id, name }) {
   /** @type {import("../../lib/polling.js").Polled<Api.WorkflowView>} */
@@ -126,17 +136,16 @@ function Step({ id, name }) {
         always: "Whatever happened",
       };
       return html`<div class="body">
+        ${!step.finished_at && whyItWaits(step)}
         ${step.error && html`<p class="error-message bad mono">${step.error}</p>`}
         ${facts([
-          [
-            "State",
-            badge(
-              step.reason === "suspended" || step.reason === "paused" ? step.reason : step.state,
-            ),
-          ],
+          ["State", badge(stateOfStep(step))],
           [
             "Reason",
-            step.reason?.replace(/^\w+:?/, (kind) => kind.replaceAll("_", " ").replace(":", ": ")),
+            step.finished_at &&
+              step.reason?.replace(/^\w+:?/, (kind) =>
+                kind.replaceAll("_", " ").replace(":", ": "),
+              ),
           ],
           ["Task", step.task],
           ["Queue", link("queues", step.queue)],
