@@ -161,17 +161,36 @@ def workflow_failed(store: Store, workflow: Workflow) -> None:
     if any(_stems_from_notification(one.job.payload) for one in workflow.subgraphs[0].graph.steps):
         return
     example = Example(workflow.id, 0, min(workflow.queues, default=""), workflow.name)
-    names = (workflow.name,) if workflow.name else ()
     for rule in store.notification_rules.values():
-        condition = rule.definition.condition
-        if (
-            condition.kind == WORKFLOW_FAILED
-            and matches(condition.queues, workflow.queues)
-            and matches(condition.workflows, names)
-            and matches(condition.schedules, names if workflow.schedule_queue else ())
-            and rule.definition.sees(workflow.queues)
-        ):
+        definition = rule.definition
+        if definition.condition.kind == WORKFLOW_FAILED and _watches_workflow(definition, workflow):
             _count(store, rule, example)
+
+
+def _watches_workflow(definition: RuleDefinition, workflow: Workflow) -> bool:
+    condition = definition.condition
+    names = (workflow.name,) if workflow.name else ()
+    return (
+        matches(condition.queues, workflow.queues)
+        and matches(condition.workflows, names)
+        and matches(condition.schedules, names if workflow.schedule_queue else ())
+        and definition.sees(workflow.queues)
+    )
+
+
+def without_unwatched(store: Store, rule: NotificationRule) -> NotificationRule:
+    """Drop the unreported events that a rule's new filters exclude. In doubt, one is kept."""
+    kept = tuple(one for one in rule.examples if _may_watch(store, rule.definition, one))
+    dropped = sum(one.count for one in rule.examples) - sum(one.count for one in kept)
+    return replace(rule, count=max(0, rule.count - dropped), examples=kept)
+
+
+def _may_watch(store: Store, definition: RuleDefinition, example: Example) -> bool:
+    if definition.condition.kind == WORKFLOW_FAILED:
+        workflow = store.workflows.get(example.id)
+        return workflow is None or _watches_workflow(definition, workflow)
+    dead = store.execution(example.id, example.nominal_ms)
+    return dead is None or watches(definition, dead.job, options_of(dead))
 
 
 def _count(store: Store, rule: NotificationRule, event: Example) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import jobs
+from timeball.cluster.state.apply.notification_counts import without_unwatched
 from timeball.cluster.state.hooks import Feature, Section
 from timeball.cluster.state.indexes.memory import RULES_PART
 from timeball.cluster.state.model.records import Job
@@ -46,7 +47,7 @@ def is_on_its_way(sent: Sent | None, find_job: Callable[[int], Job | None]) -> b
 
 
 def put_rule(store: Store, operation: operations.PutNotificationRule) -> ChangeStatus:
-    """Create or replace a rule. It keeps its state, unless the kind of condition changes."""
+    """Create or replace a rule. It keeps its state, unless it now watches something else."""
     definition = operation.definition
     rules = store.notification_rules
     if not is_valid_rule(store, definition):
@@ -64,13 +65,17 @@ def put_rule(store: Store, operation: operations.PutNotificationRule) -> ChangeS
         return ChangeStatus.TAKEN
     if old.definition == definition:
         return ChangeStatus.UNCHANGED
-    if old.definition.condition.kind != definition.condition.kind:
+    before = old.definition.condition
+    after = definition.condition
+    has_new_filters = before != after and store.level >= feature_levels.REFILTERED_RULES
+    if before.kind != after.kind or (has_new_filters and not before.overlaps(after)):
         _cancel(store, old.last)
         old = NotificationRule(definition, 0, test=old.test)
     elif old.definition.job != definition.job and is_on_its_way(old.last, store.jobs.get):
         old = _take_back(store, old)
     # The new revision makes `notify` refuse a text that the leader has written for the old rule.
-    rules[definition.name] = replace(old, definition=definition, revision=store.applied_index)
+    new = replace(old, definition=definition, revision=store.applied_index)
+    rules[definition.name] = without_unwatched(store, new) if has_new_filters else new
     return ChangeStatus.CHANGED
 
 

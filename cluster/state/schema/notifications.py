@@ -62,6 +62,17 @@ class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False):
     workflows: tuple[str, ...] = ()
     for_ms: int = 0
 
+    def overlaps(self, other: Condition) -> bool:
+        """Whether each filter admits a name that the same filter of `other` admits too."""
+        pairs = (
+            (self.queues, other.queues),
+            (self.tasks, other.tasks),
+            (self.tags, other.tags),
+            (self.schedules, other.schedules),
+            (self.workflows, other.workflows),
+        )
+        return all(matches(own, others) or matches(others, own) for own, others in pairs)
+
 
 class RuleDefinition(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A rule as it was put. The payload of `job` holds only the rule's own arguments.

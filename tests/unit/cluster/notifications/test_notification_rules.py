@@ -142,6 +142,43 @@ async def test_filters_select_the_deaths_that_a_rule_counts(history_nodes):
     assert counts == {"queues": 1, "tasks": 2, "tags": 3, "schedules": 1}
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "state", "reported"),
+    [
+        ({"queues": ["mail", "shop"]}, {"queues": ["billing"]}, "ok", []),
+        ({"tasks": ["a", "b"]}, {"tasks": ["c*"]}, "ok", []),
+        ({}, {"queues": ["shop"]}, "firing", ["2 more jobs died: b"]),
+        ({"queues": ["mail", "shop"]}, {"tasks": ["a"]}, "firing", ["1 more job died: a"]),
+        ({"queues": ["mail"]}, {"queues": ["m*", "shop"]}, "firing", ["1 more job died: a"]),
+    ],
+)
+@virtual
+async def test_edited_rule_reports_only_what_it_still_watches(
+    history_nodes, old, new, state, reported
+):
+    client = await history_nodes().ready()
+    await put(client, When("job_died", **old), group_ms=5_000)
+    await kill(client, 1, "mail", task="a")
+    assert len(await receive(client, 1.1)) == 1
+    await kill(client, 1, "mail", task="a")
+    await kill(client, 2, "shop", task="b")
+    await put(client, When("job_died", **new), group_ms=5_000)
+    assert (await only_rule(client)).state == state
+    assert [one.title for one in await receive(client, 6)] == reported
+
+
+@virtual
+async def test_moved_rule_forgets_a_stuck_queue_and_its_undelivered_notification(history_nodes):
+    client = await history_nodes().ready()
+    await put(client, When("queue_stuck", queues=["old"], for_ms=1_000))
+    await client.create(queue="old")
+    await asyncio.sleep(8)
+    assert (await only_rule(client)).subjects == ("old",)
+    await put(client, When("queue_stuck", queues=["new"], for_ms=1_000))
+    assert (await only_rule(client)).state == "ok"
+    assert await receive(client) == []
+
+
 @virtual
 async def test_notification_is_created_once_when_the_leader_changes(history_nodes):
     nodes = history_nodes("abc")
