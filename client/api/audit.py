@@ -38,7 +38,7 @@ class AuditCalls(BaseClient):
         Args:
             actor: The name of an API key or a person.
             action: A part of the action's name in any case, such as "cancel" or "reveal".
-            target: The id or name that the request gave.
+            target: The id, name or key of a limit that the request gave.
             queue: A queue that the action affected.
             job: The id of a job that the action affected, or of one of its executions.
             at_after: The earliest time, inclusive.

@@ -18,7 +18,7 @@ from timeball.client.runtime.logs import printable
 _filters = combined(
     option("--actor NAME", "Only actions of this API key or person."),
     option("--action TEXT", "Only actions whose name contains this, such as cancel or reveal."),
-    option("--target NAME", "Only actions on this id or name."),
+    option("--target NAME", "Only actions on this id, name or key of a limit."),
     option("--queue, -q", "Only actions that affected this queue."),
     option("--job ID", "Only actions that affected this job."),
     option("--since", "Only actions from this time on, such as 2h.", PAST_TIME, to="at_after"),

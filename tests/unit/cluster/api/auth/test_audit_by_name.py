@@ -1,4 +1,4 @@
-"""A search of the audit log by a schedule's name finds the requests that gave its id."""
+"""A search of the audit log finds the requests on a schedule's name, or on a limit's key."""
 
 from datetime import timedelta
 
@@ -44,6 +44,21 @@ async def test_name_that_put_schedule_gave_finds_its_entries(name):
         assert await actions(cluster.client(), name) == ["putJob", "pauseJob"]
         await bill.adelete_schedule(name)
         assert len(await actions(cluster.client(), name)) == 3
+
+
+@virtual
+async def test_key_of_a_limit_finds_its_entries_for_those_who_see_the_limit():
+    nodes = await AuthNodes().start()
+    client = nodes.client()
+    keys = ["acme", "acme 2", 'key="acme"', "müller"]
+    await client.set_limit("api", max_concurrency=5)
+    for key in keys:
+        await client.pause_limit("api", key=key)
+        await client.hold_limit("api", timedelta(minutes=1), key=key)
+    for key in keys:
+        assert await actions(client, key) == ["updateLimit", "holdLimit"]
+    limited = await nodes.create_key("shop", "read", queues=("shop",))
+    assert await actions(nodes.client(limited), "acme") == []
 
 
 @virtual
