@@ -37,6 +37,7 @@ from timeball.client.runners.attempt import (
     result_of,
     tail_text,
 )
+from timeball.client.runners.credentials import command_masker
 from timeball.client.runners.process_group import ProcessGroup
 
 log = logging.getLogger("timeball.runners")
@@ -184,7 +185,10 @@ class CommandRunner(CommandExecutor, Runner):
     async def __call__(self, context: ExecutionContext) -> Any:
         """Run the command for one execution and return its output as the result."""
         delivery = context.delivery
-        variables = {**_inherited_environment(), **self._extra_env, **environment(delivery)}
+        variables = _inherited_environment() | self._extra_env
+        # This comes first, because the job's `TIMEBALL_TOKEN` is no secret.
+        masker = command_masker(self._command, variables)
+        variables |= environment(delivery)
         if self._scripts:  # a script that cannot find `timeball` would skip its waits
             variables["PATH"] = variables.get("PATH", os.defpath) + os.pathsep + self._scripts
         # The shell's `read` fails on a line without its newline.
@@ -194,6 +198,7 @@ class CommandRunner(CommandExecutor, Runner):
             child = ProcessGroup.start(
                 self._command, variables, stdin, descriptors=[calls.descriptor]
             )
+            child.combined.masker = masker
             calls.serve(child.kill)
             return await self._supervise(child, context, calls)
 
@@ -208,7 +213,7 @@ def describe(code: int) -> str:
 
 
 def _with_stderr(how: str, child: ProcessGroup) -> str:
-    stderr = tail_text(child.stderr.kept, MAX_QUOTED_CHARACTERS)
+    stderr = child.combined.mask(tail_text(child.stderr.kept, MAX_QUOTED_CHARACTERS))
     return f"{how}: {stderr}" if stderr else how
 
 

@@ -10,6 +10,7 @@ from contextlib import suppress
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 
+from timeball.client.definitions.sensitive import Masker
 from timeball.client.durable.base.suspension import Snooze
 from timeball.client.handlers.context import NonRetryable, RetryLater
 from timeball.client.messages import MAX_DELAY_MS, clip
@@ -68,12 +69,13 @@ def outcome_of(
     raise RequestFailed(message)
 
 
-def snooze_of(header: str) -> Snooze | RequestFailed:
+def snooze_of(header: str, masker: Masker) -> Snooze | RequestFailed:
     """Return the exception for a 2xx response that has `SNOOZE_HEADER`."""
     with suppress(ValueError):
         if 0 <= (delay_ms := int(header)) <= MAX_DELAY_MS:
             return Snooze(delay_ms=delay_ms)
-    return RequestFailed(f"{SNOOZE_HEADER} must be 0 to {MAX_DELAY_MS}, got {clip(header, 40)!r}")
+    shown = clip(masker.mask(header), 40)
+    return RequestFailed(f"{SNOOZE_HEADER} must be 0 to {MAX_DELAY_MS}, got {shown!r}")
 
 
 def retry_after(header: str, wall_ms: int, default_ms: int) -> int:

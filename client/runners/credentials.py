@@ -1,0 +1,71 @@
+"""Finds the secrets in a runner's own settings, which its server or its command may repeat.
+
+Only the worker knows them, so it masks them before it logs or reports anything. An error of a
+webhook is masked broadly. Results and logs must stay usable, so they lose only credentials.
+"""
+
+import html
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+
+from yarl import URL
+
+from timeball.client.definitions.sensitive import Masker
+
+_CREDENTIAL_NAME = re.compile(
+    r"(authorization|token|secret|password|signature|sig|(api|access|secret|private)[-_]?key)$",
+    re.IGNORECASE,
+)
+_MIN_CREDENTIAL_CHARS = 8
+"""A shorter value is a switch, as in `REQUIRE_TOKEN=true`."""
+_SCHEME = re.compile(r"^\w+ (?=\S+$)")
+"""The start of `Bearer TOKEN`."""
+_URL = re.compile(r"\b\w+://[^\s'\"]+")
+_PATH_TOKEN = re.compile(r"[\w:-]{20,}")
+"""The secret part of an incoming webhook's path, such as Slack's."""
+_PLAIN_WORD = re.compile(r"[a-z]{,15}")
+
+
+def webhook_error_masker(url: URL, headers: Mapping[str, str]) -> Masker:
+    """Mask the path, the query and the headers' values, whole and in parts. Any may be a secret."""
+    secrets = [url.raw_path, url.path, url.raw_query_string]
+    # A word such as `invoices` is masked only in its path, because errors use it too.
+    secrets += [part for part in url.parts if not _PLAIN_WORD.fullmatch(part)]
+    secrets += [value or name for name, value in url.query.items()]
+    # A server may repeat a value as it was sent, which is not always how Python would encode it.
+    secrets += [pair.partition("=")[2] for pair in url.raw_query_string.split("&")]
+    for name, value in headers.items():
+        secrets.append(_SCHEME.sub("", value))
+        if name.lower() == "cookie":
+            secrets += [cookie.partition("=")[2] for cookie in value.split(";")]
+    return _masker(secrets)
+
+
+def webhook_result_masker(url: URL, headers: Mapping[str, str]) -> Masker:
+    """Mask the credentials among the parameters of the query and the headers."""
+    return _masker(_credentials([*url.query.items(), *headers.items()]))
+
+
+def command_masker(command: str, variables: Mapping[str, str]) -> Masker:
+    """Mask the credentials among the variables, and in the URLs that they or the command have."""
+    pairs = list(variables.items())
+    for text in _URL.findall(" ".join([command, *variables.values()])):
+        with suppress(ValueError):
+            url = URL(text)
+            pairs += [("password", url.password or ""), *url.query.items()]
+            if url.scheme in ("http", "https"):
+                pairs += [("token", part) for part in url.parts if _PATH_TOKEN.fullmatch(part)]
+    return _masker(_credentials(pairs))
+
+
+def _credentials(pairs: Iterable[tuple[str, str]]) -> Iterator[str]:
+    for name, value in pairs:
+        if len(value) >= _MIN_CREDENTIAL_CHARS and _CREDENTIAL_NAME.search(name):
+            yield _SCHEME.sub("", value)
+
+
+def _masker(secrets: Iterable[str]) -> Masker:
+    # An error page escapes HTML, and PHP's JSON escapes slashes. `Masker` knows the other forms.
+    forms = [(one, html.escape(one), one.replace("/", r"\/")) for one in secrets]
+    return Masker(["secrets"], {"secrets": forms})
