@@ -10,6 +10,8 @@ from timeball.cluster.state.schema.settings import QueueChange
 
 QUEUE = "/v1/queues/mail"
 DEFAULTS = {
+    "cluster_paused": False,
+    "warnings": [],
     "declared_by": None,
     "overridden": [],
     "name": "mail",
@@ -168,6 +170,18 @@ async def test_queue_outside_the_configured_list_gets_404(api) -> None:
 async def test_queue_put_rejects_if_none_match(api) -> None:
     reply = await api.request("PUT", QUEUE, {}, if_none_match="*")
     assert (reply.status, reply.field) == (400, "if-none-match")
+
+
+async def test_pause_and_drain_report_that_they_end_each_other(api) -> None:
+    verbs = ("drain", "pause", "pause", "drain", "resume")
+    replies = [await api.request("POST", f"{QUEUE}/{verb}") for verb in verbs]
+    assert [reply.body["warnings"] for reply in replies] == [
+        [],
+        ["the pause has ended the drain, so the queue accepts new jobs again"],
+        [],
+        ["the drain has ended the pause, so the queue's jobs start again"],
+        [],
+    ]
 
 
 async def test_draining_queue_rejects_new_jobs_without_failing_the_rest_of_a_batch(api) -> None:
