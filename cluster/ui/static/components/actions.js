@@ -20,13 +20,15 @@ import { Store, useStore } from "../lib/store.js";
 import { cloneElement } from "../vendor/preact.js";
 import { useLayoutEffect, useRef, useState } from "../vendor/preact-hooks.js";
 import { advice } from "./advice.js";
-import { conflictNotice, enter, fieldOf, inputOf } from "./conflicts.js";
+import { conflictNotice } from "./conflicts.js";
+import { carryOver, inputOf } from "./form-input.js";
 import { inputProblem } from "./form-problems.js";
 import { submittedValues } from "./forms.js";
 import { notice } from "./layout.js";
 
 /** @import {View} from "../lib/html.js" */
-/** @import {Facts, Input} from "./conflicts.js" */
+/** @import {Facts} from "./conflicts.js" */
+/** @import {Input} from "./form-input.js" */
 
 /** @typedef {keyof typeof TOAST_MS} Tone */
 /**
@@ -219,6 +221,7 @@ export function dialogButton(text, subject, content) {
  * @property {string} [confirm] The text of the button that submits.
  * @property {boolean} [danger]
  * @property {boolean} [wide]
+ * @property {boolean} [tall] For a form whose fields come and go: its buttons stay in place.
  * @property {(values: Record<string, string>) => Promise<Report>} [submit] If it throws, the
  *   dialog stays open and shows the error.
  * @property {Seen} [seen] For a `submit` that sends a condition.
@@ -230,16 +233,25 @@ export function dialogButton(text, subject, content) {
  * @property {() => Promise<View>} again Reads the subject, and returns this dialog for it.
  */
 
-/** @param {DialogOptions & {earlier?: {facts: Facts, input: Input[]}, children: View}} props */
-function Dialog({ title, confirm, danger, wide, submit, seen, earlier, children }) {
+/** @typedef {{facts: Facts, initial: Input, input: Input}} Earlier A dialog that has met a conflict. */
+
+/** @param {DialogOptions & {earlier?: Earlier, children: View}} props */
+function Dialog({ title, confirm, danger, wide, tall, submit, seen, earlier, children }) {
   const element = useRef(/** @type {HTMLDialogElement | null} */ (null));
   const form = useRef(/** @type {HTMLFormElement | null} */ (null));
-  const edited = useRef(/** @type {Set<string>} */ (new Set())).current;
-  const conflict = earlier && seen && conflictNotice(earlier.facts, seen.facts);
-  const [{ busy, problem }, setStatus] = useState({ busy: false, problem: conflict });
+  const initial = useRef(/** @type {Input} */ (new Map()));
+  const [{ busy, problem }, setStatus] = useState({
+    busy: Boolean(earlier),
+    problem: /** @type {View} */ (undefined),
+  });
   useLayoutEffect(() => {
     element.current?.showModal();
-    if (earlier && form.current) enter(form.current, earlier.input);
+    if (!form.current) return;
+    initial.current = inputOf(form.current);
+    if (!earlier) return;
+    carryOver(form.current, earlier.initial, earlier.input).then((input) =>
+      setStatus({ busy: false, problem: seen && conflictNotice(earlier.facts, seen.facts, input) }),
+    );
   }, []);
   const close = () => element.current?.close();
 
@@ -247,9 +259,9 @@ function Dialog({ title, confirm, danger, wide, submit, seen, earlier, children 
   async function reopen({ facts, again }) {
     const current = /** @type {import("../vendor/preact.js").VNode} */ (await again());
     if (!form.current) return;
-    const input = inputOf(form.current, edited);
+    const own = { facts, initial: initial.current, input: inputOf(form.current) };
     // With a new key, the fields start from the current values.
-    showDialog(cloneElement(current, { key: {}, earlier: { facts, input } }));
+    showDialog(cloneElement(current, { key: {}, earlier: own }));
   }
 
   /** @param {unknown} error */
@@ -276,15 +288,15 @@ function Dialog({ title, confirm, danger, wide, submit, seen, earlier, children 
   }
 
   const onClose = () => element.current && showDialog(null);
-  const onInput = (/** @type {Event} */ event) => edited.add(fieldOf(event.target));
   /** @param {MouseEvent} event */
   function ignoreSecondClick(event) {
     if (!isSecondClick(event)) return;
     event.preventDefault();
     event.stopPropagation();
   }
-  return html`<dialog ref=${element} class=${wide ? "wide" : null} aria-label=${title} onClose=${onClose}>
-    <form ref=${form} onSubmit=${onSubmit} onInput=${onInput}>
+  const size = [wide && "wide", tall && "tall"].filter(Boolean).join(" ");
+  return html`<dialog ref=${element} class=${size || null} aria-label=${title} onClose=${onClose}>
+    <form ref=${form} onSubmit=${onSubmit}>
       <h2>${title}</h2>
       ${children}
       <footer onClickCapture=${ignoreSecondClick}>

@@ -3,7 +3,8 @@
  *
  * A form stores what was typed, or says why not. So a function that reads a field throws rather
  * than fall back to a default. The option `api` lists the fields of the request that a control
- * fills, if they are not its name: the node's errors then get its label.
+ * fills, if they are not its name: the node's errors then get its label. The option `format` says
+ * how a text divides into parts, so that two people's edits of it merge (see `form-input.js`).
  */
 
 import { TIME_UNITS } from "../lib/format.js";
@@ -14,7 +15,7 @@ import { fromInput, toInput, zoneName } from "../lib/time.js";
 import { useState } from "../vendor/preact-hooks.js";
 import { doubt, InputError } from "./form-problems.js";
 
-/** @typedef {Record<string, unknown> & {hint?: string, api?: string, exact?: boolean}} Options And attributes. */
+/** @typedef {Record<string, unknown> & {hint?: string, api?: string, exact?: boolean, format?: string}} Options And attributes. */
 
 /** @param {Event} event */
 function formOf(event) {
@@ -72,13 +73,13 @@ function refuseLines(event) {
  * @param {string} name
  * @param {Options} options
  */
-function labelled(tag, label, name, { hint, api, exact, ...attributes }) {
+function labelled(tag, label, name, { hint, api, exact, format, ...attributes }) {
   const hintId = hint && `hint-${name}`;
   return html`<div class="field">
     <label>
       <span>${label}</span>
       <${tag} name=${name} data-label=${label} data-api=${api} data-exact=${exact}
-        aria-describedby=${hintId || null}
+        data-format=${format} aria-describedby=${hintId || null}
         autocomplete="off" autocapitalize="off" spellcheck=${false} ...${attributes} />
     </label>
     ${hint && html`<small id=${hintId}>${hint}</small>`}
@@ -145,7 +146,7 @@ function JsonField({ label, name, text, hint, rows, object, optional, api }) {
     <label>
       <span>${label}</span>
       <textarea name=${name} class="mono" rows=${rows} defaultValue=${text} aria-label=${label}
-        data-label=${label} data-api=${api}
+        data-label=${label} data-api=${api} data-format="json"
         aria-invalid=${Boolean(problem)} aria-describedby="hint-${name}" autocapitalize="off"
         spellcheck=${false} required=${!optional} onInput=${onInput} onInvalid=${onInvalid}></textarea>
     </label>

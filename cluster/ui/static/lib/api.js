@@ -94,7 +94,8 @@ async function request(target, options, parse = parseJson) {
   // A browser would remove such a segment, and so call another endpoint.
   if (/\/\.\.?(\/|\?|$)/.test(target)) throw new ApiError(400, "a name cannot be only dots");
   // No page shows a sensitive argument. A leader of 0.25 masks a forwarded read only on request.
-  const masking = { Prefer: "sensitive=masked" };
+  // Digests tell a conflict which of them have changed.
+  const masking = { Prefer: "sensitive=masked, digests=keyed" };
   const headers = { ...headersFor("application/json", key), ...masking, ...options.headers };
   let response;
   let text;

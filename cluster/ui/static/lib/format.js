@@ -46,6 +46,15 @@ export function duration(ms) {
   return `${count(amount)} ${unit}${rest && amount < 10 ? ` ${rest} ${smallUnit}` : ""}`;
 }
 
+/**
+ * Formats without rounding, as `90 min`.
+ * @param {number} ms
+ */
+export function exactDuration(ms) {
+  const [unit, size] = TIME_UNITS.find(([, each]) => ms > 0 && ms % each === 0) ?? ["ms", 1];
+  return `${count(ms / size)} ${unit}`;
+}
+
 /** @param {number | null | undefined} size */
 export function bytes(size) {
   if (size == null) return NONE;
@@ -66,12 +75,12 @@ export function words(identifier) {
 }
 
 /**
- * Splits a comma-separated list.
  * @param {string} text
+ * @param {string | RegExp} [separator]
  */
-export function splitList(text) {
+export function splitList(text, separator = ",") {
   return text
-    .split(",")
+    .split(separator)
     .map((item) => item.trim())
     .filter(Boolean);
 }

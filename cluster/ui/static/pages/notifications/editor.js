@@ -116,7 +116,7 @@ function RuleFields({ rule, args, tasks }) {
     .map(([name, { text }]) => [name, text]);
   const filterField = (/** @type {FilterName} */ name) =>
     html`<div key=${name}>
-      ${field(name[0].toUpperCase() + name.slice(1), name, rule?.condition[name]?.join(", "), { placeholder: "All", api: `condition.${name}` })}
+      ${field(name[0].toUpperCase() + name.slice(1), name, rule?.condition[name]?.join(", "), { placeholder: "All", format: "commas", api: `condition.${name}` })}
     </div>`;
   const isSchedule = kind === "schedule_overdue";
   const byHint = "A time of day in the schedule's zone, by which its last run must have succeeded.";
@@ -169,6 +169,7 @@ function channelFields(channel, task, args, declared) {
     return field("To", "to", [args.to ?? []].flat().join(", "), {
       required: true,
       hint,
+      format: "commas",
       api: "args.to",
     });
   }
@@ -205,10 +206,12 @@ async function currentRule(name, read = get) {
  * @param {(rule: Rule) => View | Promise<View>} dialog
  */
 export function seenRule(rule, dialog) {
-  const { task, args, queue } = rule.job;
+  const { args, queue, ...job } = rule.job;
+  const { kind, ...condition } = rule.condition;
   const facts = {
-    "Notify when": rule.description,
-    ...factsOf({ task, ...args }),
+    "Notify when": CONDITIONS[kind].text,
+    ...factsOf({ ...condition, not_done_by: rule.by, ...job }),
+    Arguments: args,
     "Queue of the notifications": queue,
     ...factsOf({
       group_events_for_ms: rule.group_ms,
@@ -231,9 +234,9 @@ export function seenRule(rule, dialog) {
  * @returns {Promise<View>}
  */
 export async function ruleDialog(edited) {
-  const [rule, exact] = edited
-    ? await Promise.all([currentRule(edited), currentRule(edited, getVerbatim)])
-    : [];
+  // First the rule, so that its version is not newer than the arguments.
+  const rule = edited ? await currentRule(edited) : undefined;
+  const exact = edited ? await currentRule(edited, getVerbatim) : undefined;
   if (edited && !(rule && exact)) throw new Error(`Rule ${edited} has been deleted.`);
   const args = exact?.job.args ?? {};
   const tasks = await declarationsOf();

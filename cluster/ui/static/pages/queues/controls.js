@@ -1,6 +1,7 @@
 /** Pauses, resumes, drains and edits a queue. */
 
 import { actionButton, caveat, dialogButton, formDialog } from "../../components/actions.js";
+import { factsOf } from "../../components/conflicts.js";
 import {
   durationField,
   durationValue,
@@ -9,7 +10,6 @@ import {
   rateUpdate,
 } from "../../components/forms.js";
 import { getCurrent, ifMatch, path, send } from "../../lib/api.js";
-import { duration } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { can } from "../../lib/session.js";
 import { DAY } from "../../lib/time.js";
@@ -27,7 +27,7 @@ export function queueControls(queue) {
       ? actionButton("Pause", subject, () => change(queue, "pause"))
       : actionButton("Resume", subject, () => change(queue, "resume")),
     state === "draining"
-      ? actionButton("Pause", subject, () => change(queue, "pause"))
+      ? dialogButton("Pause", subject, () => pauseDialog(queue))
       : dialogButton("Drain", subject, () => drainDialog(queue)),
     can("admin", name) && dialogButton("Edit", subject, () => editDialog(queue)),
     can("admin", name) &&
@@ -59,7 +59,12 @@ function seen(queue, dialog) {
     "Running at once": queue.max_concurrency,
     "Running per concurrency key": queue.max_concurrency_per_key,
     "Rate limit": queue.rate_limit && rateText(queue.rate_limit),
-    "Keep history for": queue.archive_keep_ms && duration(queue.archive_keep_ms),
+    ...factsOf({
+      keep_history_for_ms: queue.archive_keep_ms,
+      quota_of_waiting_jobs: queue.max_pending,
+      quota_of_bytes: queue.max_bytes,
+      bytes_of_history: queue.archive_max_bytes,
+    }),
   };
   return { facts, again: () => getCurrent(path`v1/queues/${queue.name}`).then(dialog) };
 }
@@ -77,7 +82,25 @@ function drainDialog(queue) {
       submit: () => change(queue, "drain"),
       seen: seen(queue, drainDialog),
     },
-    html`<p>The queue will reject new jobs until you resume it. Existing jobs still run.</p>`,
+    html`<p>The queue will reject new jobs until you resume it. Existing jobs still run.</p>
+      ${queue.state === "paused" && html`<p>This ends the pause: its waiting jobs will start.</p>`}`,
+  );
+}
+
+/**
+ * @param {Api.QueueDetails} queue
+ * @returns {View}
+ */
+function pauseDialog(queue) {
+  return formDialog(
+    {
+      title: `Pause queue ${queue.name}?`,
+      confirm: "Pause",
+      submit: () => change(queue, "pause"),
+      seen: seen(queue, pauseDialog),
+    },
+    html`<p>The queue will start no jobs until you resume or drain it.</p>
+      ${queue.state === "draining" && html`<p>This ends the drain: the queue will accept new jobs again.</p>`}`,
   );
 }
 

@@ -1,7 +1,7 @@
 /** Loads queues, with the wait of their oldest due execution. */
 
 import { get, path } from "../../lib/api.js";
-import { count, duration } from "../../lib/format.js";
+import { count, exactDuration } from "../../lib/format.js";
 import { now } from "../../lib/time.js";
 
 /**
@@ -30,6 +30,7 @@ export async function getQueues(query) {
 }
 
 /** @param {Api.RateLimit} limit */
-export function rateText({ executions, per_ms: perMs = 1_000 }) {
-  return `${count(executions)} per ${duration(perMs).replace(/^1 (\w+)$/, "$1")}`;
+export function rateText({ executions, per_ms: perMs = 1_000, burst }) {
+  const rate = `${count(executions)} per ${exactDuration(perMs).replace(/^1 /, "")}`;
+  return burst ? `${rate}, burst ${count(burst)}` : rate;
 }

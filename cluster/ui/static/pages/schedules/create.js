@@ -43,7 +43,7 @@ export function createDialog() {
     return `Created schedule ${name}.`;
   }
   return formDialog(
-    { title: "New schedule", confirm: "Create schedule", wide: true, submit },
+    { title: "New schedule", confirm: "Create schedule", wide: true, tall: true, submit },
     html`${field("Name", "name", "", { required: true, pattern: ".*\\S.*", placeholder: "reports.nightly" })}
       <${TaskFields} />
       <${Editor} schedule=${NIGHTLY} />`,

@@ -19,7 +19,7 @@ import { html } from "../../lib/html.js";
 import { DAY, zoneName } from "../../lib/time.js";
 import { useCallback, useState } from "../../vendor/preact-hooks.js";
 import { isPutByTask, nameOf, OWNER_TAG } from "./controls.js";
-import { enteredExclusions, exclusionFields, otherExclusions, zoneOf } from "./exclusions.js";
+import { enteredExclusions, exclusionFields, exclusionsOf, zoneOf } from "./exclusions.js";
 import { Preview } from "./preview.js";
 import { seenJob } from "./seen.js";
 
@@ -208,8 +208,8 @@ export function Editor({ schedule, jobId }) {
   const interval = schedule.type === "interval" ? schedule : null;
   const first = interval?.time_zone ? interval.anchor : undefined;
   const inFields = first ? [...IN_FIELDS, "anchor"] : IN_FIELDS;
-  const zone = zoneOf(schedule) ?? schedule.exclude?.[0]?.time_zone ?? "UTC";
-  const rest = { ...schedule, exclude: otherExclusions(schedule, zone) };
+  const exclusions = exclusionsOf(schedule);
+  const rest = { ...schedule, exclude: exclusions.others };
   const others = Object.entries(rest).filter(([name]) => !inFields.includes(name));
   const hasZone = type === "cron" || type === "calendar";
   const { count, unit } = calendarLength(interval);
@@ -241,7 +241,7 @@ export function Editor({ schedule, jobId }) {
         ${durationField("Every", "interval", intervalMs, { api: "schedule.interval_ms" })}
       </div>
       <div hidden=${type === "union"}>
-        ${field("Time zone", "time_zone", zone, {
+        ${field("Time zone", "time_zone", exclusions.zone, {
           list: "zones",
           api: "schedule.time_zone schedule.exclude.time_zone",
           hint: hasZone ? undefined : "Only for the excluded days and times.",
@@ -259,7 +259,7 @@ export function Editor({ schedule, jobId }) {
       </div>
       ${durationField("Jitter", "jitter", schedule.jitter_ms || null, { api: "schedule.jitter_ms" })}
       ${timeField(`End date (${zoneName()})`, "until", schedule.until, { api: "schedule.until" })}
-      ${exclusionFields(schedule, zone)}
+      ${exclusionFields(exclusions)}
       ${checkbox("Pause when a run fails", "pause_on_failure", schedule.pause_on_failure)}
       <details class="field" open=${type === "union"}>
         <summary>${type === "union" ? "Rules and other" : "Other"} options</summary>

@@ -23,30 +23,34 @@ export function zoneOf(schedule) {
 }
 
 /**
+ * Divides a schedule's exclusions among the fields.
  * @param {Timetable} schedule
- * @param {string} zone
  */
-export function otherExclusions({ exclude = [] }, zone) {
+export function exclusionsOf(schedule) {
+  const { exclude = [] } = schedule;
+  const zone = zoneOf(schedule) ?? exclude[0]?.time_zone ?? "UTC";
+  const own = exclude.filter((one) => one.time_zone === zone);
   const others = exclude.filter((one) => one.time_zone !== zone);
-  return others.length ? others : undefined;
+  return {
+    zone,
+    days: own.flatMap((one) => (one.type === "dates" ? one.dates : [])),
+    windows: own.flatMap((one) => (one.type === "window" ? one.expression : [])),
+    others: others.length ? others : undefined,
+  };
 }
 
-/**
- * @param {Timetable} schedule
- * @param {string} zone
- */
-export function exclusionFields({ exclude = [] }, zone) {
-  const own = exclude.filter((one) => one.time_zone === zone);
-  const days = own.flatMap((one) => (one.type === "dates" ? one.dates : []));
-  const windows = own.flatMap((one) => (one.type === "window" ? one.expression : []));
+/** @param {ReturnType<typeof exclusionsOf>} exclusions */
+export function exclusionFields({ days, windows }) {
   return html`<div class="stack" data-label="Exclusions" data-api="schedule.exclude">
     ${textField("Excluded days", "excluded_days", days.join("\n"), {
       class: "mono",
+      format: "days",
       api: "schedule.exclude.dates",
       hint: "One a line: 2030-12-24, or 2030-12-24/2030-12-26 for several.",
     })}
     ${textField("Excluded times", "excluded_times", windows.join("\n"), {
       class: "mono",
+      format: "lines",
       api: "schedule.exclude.expression",
       hint: "One cron expression a line: * * * * sat,sun for weekends.",
     })}

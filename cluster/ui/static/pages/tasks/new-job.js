@@ -195,7 +195,8 @@ function declaredFields({ name, queue, definition }) {
   </div>`;
 }
 
-export function TaskFields() {
+/** @param {{children?: import("../../lib/html.js").View}} props Further fields. */
+export function TaskFields({ children }) {
   const [task, setTask] = useState("");
   const [typed, setTyped] = useState(/** @type {{task: string, queue: string} | null} */ (null));
   const [editedFor, setEditedFor] = useState(/** @type {string | null} */ (null));
@@ -222,7 +223,6 @@ export function TaskFields() {
     : "No earlier job shows this task's options. Those in its code, such as max_attempts, will not apply unless you enter them.";
   const hint = names ? `JSON. Its latest job had: ${names}.` : undefined;
   const undeclaredFields = html`${argumentFields(undefined, { hint })}
-    ${found && !edited && (problem ? notice("warning", problem) : notice(job ? "info" : "warning", origin))}
     <details class="field" onInput=${() => setEditedFor(task)}>
       <summary>Options</summary>
       <input type="hidden" name="edited" value=${edited ? "yes" : ""} />
@@ -234,6 +234,8 @@ export function TaskFields() {
         })}
       </div>
     </details>`;
+  const optionsNotice = notice(job && !problem ? "info" : "warning", problem ?? origin);
+  // The notices arrive late, so they come last, where they push no control away from the pointer.
   return html`<div class="stack">
     <div class="pair">
       ${field("Task", "task", "", {
@@ -254,8 +256,10 @@ export function TaskFields() {
       ...(catalog?.tasks ?? []).map((one) => one.name),
     ])}
     ${suggestions("queues", served.length ? served : workers.flatMap((one) => one.queues))}
-    ${found && missingWorker(list, task, queue.trim())}
     ${declaration ? declaredFields(declaration) : undeclaredFields}
+    ${children}
+    ${found && missingWorker(list, task, queue.trim())}
+    ${found && !declaration && !edited && optionsNotice}
   </div>`;
 }
 
@@ -291,8 +295,8 @@ export function runTaskDialog() {
     return createdReport(created);
   }
   return formDialog(
-    { title: "Run a task", confirm: "Submit job", submit },
-    html`<${TaskFields} />
+    { title: "Run a task", confirm: "Submit job", tall: true, submit },
+    html`<${TaskFields}>
       <details class="field">
         <summary>Send or start</summary>
         <p>The message goes to the unfinished job that has this key, or else to a new one.</p>
@@ -301,6 +305,7 @@ export function runTaskDialog() {
           ${field("Message name", "message", "", { exact: true, api: "name" })}
         </div>
         ${jsonField("Message value", "message_value", "", { rows: 3, object: false, optional: true, api: "value", hint: "JSON." })}
-      </details>`,
+      </details>
+    <//>`,
   );
 }
