@@ -158,6 +158,7 @@ def _table(row: tuple[ExecutionView, WaitReason | None]) -> output.Row:
 
 
 def _format_details(view: ExecutionView, payload: Any, reason: WaitReason | None = None) -> str:
+    limits = [wait.text for wait in view.waiting_for_limits]
     head = output.key_values(
         ("execution", view.execution_id),
         ("job", view.job_id),
@@ -169,7 +170,7 @@ def _format_details(view: ExecutionView, payload: Any, reason: WaitReason | None
         ("why it waits", reason and replace(reason, text=reason_text(reason)).advice),
         *_describe_parked(view),
         ("waiting for", None if _says_all(reason, view) else describe_waits(view.waiting_for)),
-        *(("held back", wait.text) for wait in view.waiting_for_limits),
+        *(("held back", text) for text in limits if reason is None or text not in reason.text),
         ("paused since", view.paused and view.paused.since_at),
         ("pause reason", view.paused and view.paused.reason),
         ("pinned to", view.pinned_to),

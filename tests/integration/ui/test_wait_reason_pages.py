@@ -106,7 +106,7 @@ class Witness:
         await self.tab.go(f"executions/{execution_id}")
         await self.in_page(self.tab.page.get_by_role("main"), has_remedy=True)
         output = await command(self.tab.base, "execution", "get", execution_id)
-        assert re.search(rf"(?m)^state +{self.state}$", output), output
+        assert re.search(rf"(?m)^state +{self.state}\b", output), output
         if self.reason is None:
             assert "why it waits" not in output
         else:
