@@ -116,7 +116,7 @@ class RetryPreview(Answer, frozen=True, kw_only=True):
     restarted: StepNames
     """They get a new job, so a durable one loses its checkpoints."""
     retried: StepNames
-    """They have failed. A durable one resumes, if it is still stored."""
+    """They keep their jobs, so a durable one resumes from its checkpoints."""
     unstarted: StepNames
 
 

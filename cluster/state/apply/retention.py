@@ -43,6 +43,7 @@ from timeball.cluster.state.schema.bounds import (
 )
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.feature_levels import (
+    CANCELLED_STEPS,
     ENDED_GO_FIRST,
     FORGOTTEN_KEYS,
     KEPT_DEAD_LETTERS,
@@ -380,10 +381,11 @@ def _drop_execution(store: Store, execution: Execution) -> None:
             trim_ended(recurrence.backfills, execution, executions)
             store.recharge_schedule(job)
     if not executions and job.state is not _ACTIVE:
-        _drop_job(store, job)
+        is_cancelled_durable = state is ExecutionState.CANCELLED and execution.table is not None
+        _drop_job(store, job, is_cancelled_durable)
 
 
-def _drop_job(store: Store, job: Job) -> None:
+def _drop_job(store: Store, job: Job, is_cancelled_durable: bool = False) -> None:
     """Delete an ended job that has no execution."""
     assert not job.executions
     assert job.state is not _ACTIVE
@@ -393,7 +395,9 @@ def _drop_job(store: Store, job: Job) -> None:
         # The archive stores the key with a dead letter, whose replay must hold it again.
         store.keys.of_deleted[job.id] = key
         store.keys.drop(job.id)
-    if store.workflows.steps_by_job:
+    # A retry of its workflow finds its checkpoints in the archive only while it is the step's job.
+    stays_linked = is_cancelled_durable and store.level >= CANCELLED_STEPS
+    if store.workflows.steps_by_job and not stays_linked:
         store.workflows.job_dropped(job.id, store.level >= RESUMED_OVERDUE)
     store.jobs.remove(job)
     counts = store.queues[job.queue]

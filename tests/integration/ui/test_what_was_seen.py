@@ -287,7 +287,7 @@ async def test_workflow_confirmations_list_what_runs_again(admin, scene):
         await scene.report("complete", await scene.claim())
     await admin.click("Retry workflow")
     await admin.shows("Succeeded, but will run again: clean-up")
-    await admin.shows("without their checkpoints: render")
+    await admin.shows("keep their checkpoints: render")
     assert (await scene.get(f"workflows/{workflow}"))["retries"] == 0
     assert await admin.serious_findings() == []
 

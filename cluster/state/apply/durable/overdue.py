@@ -43,6 +43,13 @@ def can_resume(level: int, now_ms: int, execution: Execution) -> bool:
     return execution.token > 0 and execution.job.recurrence is None
 
 
+def can_replay(level: int, now_ms: int, execution: Execution) -> bool:
+    """Like `can_resume`, but also for a dead letter."""
+    if execution.state is ExecutionState.DEAD:
+        return not has_expired(now_ms, execution)
+    return can_resume(level, now_ms, execution)
+
+
 def has_expired(now_ms: int, execution: Execution) -> bool:
     """Return whether an absolute expiry forbids the replay of an execution."""
     # An execution that has suspended has started in time, and no longer expires.

@@ -19,6 +19,8 @@ export const KINDS = {
 
 export const GO_ON_EFFECT =
   "This accepts the difference for good. A renamed step runs again. One with other arguments returns its stored value.";
+export const DISCARD_EFFECT =
+  "This discards that checkpoint and all later ones. Their steps run again, with new idempotency keys, and their unfinished children are cancelled. It cannot be undone.";
 export const MESSAGE_CHOICES = {
   "": "Refuse if one could answer a repeated step",
   drop_messages: "Drop them, and wait for new ones",

@@ -12,6 +12,7 @@ import { href, navigate } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { useLayoutEffect, useRef, useState } from "../../vendor/preact-hooks.js";
 import {
+  DISCARD_EFFECT,
   exceptions,
   filterTags,
   GO_ON_EFFECT,
@@ -46,8 +47,7 @@ const EFFECTS = {
   empty:
     "This cancels everything that waits in the queue or is suspended, and cannot be undone. Running jobs, schedules and dead letters stay.",
   go_on: GO_ON_EFFECT,
-  retry_parked:
-    "This discards a checkpoint of the parked runs that match, and all later ones. Their steps run again, with new idempotency keys. It cannot be undone.",
+  retry_parked: `Name a checkpoint of the parked runs that match. ${DISCARD_EFFECT}`,
 };
 /** @type {Record<Kind, string>} */
 const PHRASES = {

@@ -7,6 +7,7 @@ import { html } from "../../lib/html.js";
 import { href, navigate } from "../../lib/router.js";
 import { can, canSteer } from "../../lib/session.js";
 import { eraseExecutionButton } from "../bulk/erase.js";
+import { DISCARD_EFFECT } from "../bulk/reports.js";
 import { isPutByTask, OWNER_TAG, trigger } from "../schedules/controls.js";
 import { rerunDialog } from "../tasks/rerun.js";
 import { checkVersion, moveDialog } from "../versions.js";
@@ -114,10 +115,7 @@ export function replayFromDialog(id, name, shown = name) {
       danger: true,
       submit,
     },
-    html`<p>
-      This discards that checkpoint and all later ones. Their steps run again, with new idempotency
-      keys. It cannot be undone.
-    </p>${messageChoice()}`,
+    html`<p>${DISCARD_EFFECT}</p>${messageChoice()}`,
   );
 }
 

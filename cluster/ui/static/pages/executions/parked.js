@@ -7,7 +7,7 @@ import { ago, timestamp } from "../../components/values.js";
 import { path, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { can } from "../../lib/session.js";
-import { GO_ON_EFFECT, MESSAGE_CHOICES, messageChoice } from "../bulk/reports.js";
+import { DISCARD_EFFECT, GO_ON_EFFECT, MESSAGE_CHOICES, messageChoice } from "../bulk/reports.js";
 import { goOnAlikeButton } from "../bulk/start.js";
 
 /** @param {Api.Parked} parked */
@@ -86,9 +86,6 @@ export function retryParkedDialog(id, name, shown = name) {
       danger: true,
       submit,
     },
-    html`<p>
-      This discards that checkpoint and all later ones. Their steps run again, with new idempotency
-      keys. It cannot be undone.
-    </p>${choice("Messages that they have received", "messages", "", MESSAGE_CHOICES)}`,
+    html`<p>${DISCARD_EFFECT}</p>${choice("Messages that they have received", "messages", "", MESSAGE_CHOICES)}`,
   );
 }

@@ -12,7 +12,7 @@ const NAMES_SHOWN = 50;
 const KINDS = /** @type {const} */ ([
   ["repeated", "Succeeded, but will run again"],
   ["restarted", "Start from the beginning, without their checkpoints"],
-  ["retried", "Failed, and get new attempts"],
+  ["retried", "Get new attempts, and keep their checkpoints"],
   ["unstarted", "Have not run yet"],
 ]);
 

@@ -95,8 +95,9 @@ function cancelDialog({ workflow_id: id, names, states }) {
   const begun = names.filter((_, step) =>
     ["running", "suspended", "parked"].includes(STEP_STATES[Number(states[step])]),
   );
-  const cutOff = html`<strong>These steps have begun:</strong> ${stepList(begun)}. Those that are
-    ${" "}cancelled lose their checkpoints: a retry starts them from the beginning.`;
+  // Whether a clean-up stores a step is only known afterwards, in the preview of the retry.
+  const cutOff = html`<strong>These steps have begun:</strong> ${stepList(begun)}. They keep their
+    ${" "}checkpoints: a retry resumes them, unless they undo their work in a clean-up.`;
   return formDialog(
     { title: `Cancel workflow ${id}?`, confirm: "Cancel workflow", danger: true, submit },
     html`<p>Running steps are asked to stop, and waiting ones do not start. You can retry it later.</p>
