@@ -35,6 +35,10 @@ def history_status(call: ScopedCall, problem: str = "", from_ms: int = 0) -> mes
     return messages.HistoryStatus(state=status.state, detail=status.detail)
 
 
+_MAX_MOVES = 10
+"""How many moves of a schedule a request follows back."""
+
+
 async def required[T](read: Awaitable[T]) -> T:
     """Await a read that memory cannot replace. If it fails, the client tries another node."""
     try:
@@ -90,6 +94,18 @@ async def find_job(call: ScopedCall, job_id: int) -> Job | None:
         archived = await required(call.services.archive.job(job_id))
         job = state.job(job_id) or archived
     return job if job is not None and call.may_see(job) else None
+
+
+async def earlier_jobs(call: ScopedCall, job: Job, time_ms: int) -> list[Job]:
+    """Return the jobs from which a schedule has moved since a time, newest first."""
+    found: list[Job] = []
+    while job.recurrence is not None and time_ms <= job.created_ms and len(found) < _MAX_MOVES:
+        earlier = await find_job(call, job.recurrence.moved_from)
+        if earlier is None:
+            break
+        found.append(earlier)
+        job = earlier
+    return found
 
 
 async def find_schedule(call: ScopedCall, given: str) -> Job | None:

@@ -202,16 +202,17 @@ def _explain_gap(walls_s: Iterable[int], period: OffsetPeriod) -> str:
 
 
 def _exclusions_at(timetable: Timetable, at_ms: int) -> Iterator[str]:
-    for position, exclusion in enumerate(timetable.exclusions):
+    for exclusion in timetable.exclusions:
         if coverage_at(exclusion, at_ms // 1000).covers:
-            local = local_time(at_ms, zone(exclusion.time_zone))
-            yield f"excluded by exclusions[{position}]: " + _covered(exclusion, local)
+            yield "excluded by " + _covered(exclusion, local_time(at_ms, zone(exclusion.time_zone)))
 
 
 def _covered(exclusion: Dates | Window, local: str) -> str:
+    day = local[:10]
     if isinstance(exclusion, Window):
-        return f"the window {exclusion.expression!r} in {exclusion.time_zone}, local time {local}"
-    return f"the date {local[:10]} in {exclusion.time_zone}"
+        window = f"the window {exclusion.expression!r} in {exclusion.time_zone}"
+        return f"{window}, local time {day} {local[11:19]}"
+    return f"the date {day} in {exclusion.time_zone}"
 
 
 def local_time(at_ms: int, tz: Zone) -> str:

@@ -7,6 +7,7 @@ import base64
 import binascii
 import re
 from collections.abc import Callable, Collection, Iterable
+from datetime import date
 from typing import Annotated, Any, Final, Literal, get_args
 from urllib.parse import parse_qsl
 
@@ -18,7 +19,7 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages.warnings import EPOCH_SECONDS, INSTANT_FIELDS, epoch_seconds_hint
 from timeball.cluster.state.queries import ALWAYS, Span
 from timeball.cluster.wire.ids import check_queue_name, decode_job_id, id_hint, job_id_in
-from timeball.cluster.wire.timestamps import parse_timestamp
+from timeball.cluster.wire.timestamps import parse_day_or_timestamp, parse_timestamp
 
 MAX_PARAMETERS: Final = 32
 
@@ -89,6 +90,12 @@ ERROR_TYPE: Final = text_filter(
 )
 
 
+def _time_in(text: str) -> str | int:
+    digits = text.isascii() and text.isdigit() and len(text) <= 16
+    # A query string turns the unescaped + of an offset into a space.
+    return int(text) if digits else _LOST_PLUS.sub("+", text)
+
+
 class QueryString(dict[str, str]):
     """The parameters that were given. Each method parses one, and gives None if it is absent."""
 
@@ -156,11 +163,12 @@ class QueryString(dict[str, str]):
     def timestamp(self, name: str) -> int | None:
         """Parse a timestamp, given as text or as epoch milliseconds."""
         text = self.get(name)
-        if text is None:
-            return None
-        digits = text.isascii() and text.isdigit() and len(text) <= 16
-        # A query string turns the unescaped + of an offset into a space.
-        return parse_timestamp(int(text) if digits else _LOST_PLUS.sub("+", text), name)
+        return None if text is None else parse_timestamp(_time_in(text), name)
+
+    def day_or_timestamp(self, name: str) -> date | int | None:
+        """Like `timestamp`, but also accept a date."""
+        text = self.get(name)
+        return None if text is None else parse_day_or_timestamp(_time_in(text), name)
 
     def time_range(self, what: str) -> Span:
         """Parse the range between `{what}_after` and `{what}_before`."""

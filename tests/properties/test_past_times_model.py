@@ -6,7 +6,8 @@ The model looks at the clock every quarter of an hour. Each history crosses a ch
 import asyncio
 import random
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
+from itertools import groupby
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -66,6 +67,7 @@ class History:
         self.skips = 0
         self.edits = 0
         self.held = []
+        self.first_day = cluster.now.date()
 
     async def live(self):
         await self.client.update_queue("default", archive_keep_ms=20 * 86_400_000)
@@ -135,6 +137,17 @@ class History:
     async def answers(self):
         return {time: await why(self.client, self.job_id, time) for time in self.happened}
 
+    async def check_days(self):
+        """A day is explained by its first time without a run, or else by its first run."""
+        days = groupby(self.happened, key=lambda time: time.astimezone(ZoneInfo(ZONE)).date())
+        for day, times in days:
+            outcomes = [self.happened[time] for time in times]
+            left_out = [one for one in outcomes if one in ("paused", "requested")]
+            runs = [one for one in outcomes if one in ("succeeded", "dead")]
+            # Only the first day is whole: the pause at the end leaves out the rest of the last.
+            if left_out or (runs and day == self.first_day):
+                assert await why(self.client, self.job_id, day) == (left_out or runs)[0]
+
 
 async def why(client, job_id, time):
     asked = (await client.explain_job(job_id, at=time, limit=1, fires=0)).at
@@ -160,6 +173,7 @@ async def check(seed):
             await cluster.advance(minutes=5)
             assert await kept_runs(history.client) == kept, seed
             assert await history.answers() == history.happened, seed
+            await history.check_days()
 
 
 @pytest.mark.parametrize("seed", range(2))
@@ -182,6 +196,23 @@ async def test_time_that_the_clocks_skip_is_explained_by_the_run_that_replaces_i
         assert asked.cause == "unscheduled"
         assert "next time was 2031-03-30T03:00:00+02:00" in asked.detail
         assert "02:30" in asked.detail.partition("next time")[2]
+
+
+async def test_date_is_a_whole_day_in_the_schedules_zone():
+    async with VirtualCluster(start=STARTS[0], temporary_store=False) as cluster:
+        client = cluster.client()
+        holiday = DatesExcluded(["2031-04-01"])
+        schedule = Cron("30 0,23 * * mon-fri", "Asia/Tokyo", exclude=[holiday], overlap="allow")
+        job_id = (await client.put_job("report", schedule=schedule)).job_id
+        await cluster.advance_to("2031-04-02T12:00+09:00")
+        await client.skip_next(job_id)
+        await cluster.advance(days=2)
+        days = [date(2031, 3, 28) + timedelta(days=number) for number in (0, 2, 3, 4, 5, 9)]
+        assert [await why(client, job_id, day) for day in days] == [
+            *("unscheduled", "unscheduled", "scheduled", "excluded", "requested", "future")
+        ]
+        past = (await client.explain_job(job_id, at=days[4])).past
+        assert [one.first_at[:16] for one in past] == ["2031-04-02T14:30", "2031-04-01T15:30"]
 
 
 async def test_times_in_a_pause_are_listed_by_the_rule_that_they_had():

@@ -187,4 +187,5 @@ def sample(endpoint, ids):
     query = "?message_id=m" if endpoint.id == "getReply" else query
     if endpoint.id == "listWaitReasons":
         query = f"?executions={ids.get('parked', ids['execution_id'])}"
+    query = "?start=2025-11-01&until=2025-11-02" if endpoint.id == "previewBackfill" else query
     return endpoint.method, path + query, body

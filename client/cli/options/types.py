@@ -146,10 +146,20 @@ def _parse_list_time(text: str) -> str | int:
     return _parse_timestamp(text) if text.strip().isdecimal() else _parse_past_time(text)
 
 
-def _local_midnight_ms(text: str) -> int:
+def _parse_past_time_or_day(text: str) -> str | int | date:
+    """Like a past time, but a day stays one, because it is that of a schedule's zone."""
+    text = text.strip()
+    return _parse_day(text) if _DAY.fullmatch(text) else _parse_past_time(text)
+
+
+def _parse_day(text: str) -> date:
     today = date(*time.localtime(time.time_ns() // 10**9)[:3])
     named = {"today": today, "yesterday": today - timedelta(days=1)}
-    day = named.get(text) or date.fromisoformat(text)
+    return named.get(text) or date.fromisoformat(text)
+
+
+def _local_midnight_ms(text: str) -> int:
+    day = _parse_day(text)
     # `mktime` finds the day's own UTC offset, which may differ from today's.
     return max(int(time.mktime(day.timetuple())) * 1_000, 0)
 
@@ -185,4 +195,5 @@ DURATION = Parsed("duration", parse_duration, takes_int=True)
 SIZE = Parsed("size", _parse_size, takes_int=True)
 TIMESTAMP = Parsed("time", _parse_timestamp)
 PAST_TIME = Parsed("time", _parse_past_time)
+PAST_TIME_OR_DAY = Parsed("time", _parse_past_time_or_day)
 LIST_TIME = Parsed("time", _parse_list_time)

@@ -22,7 +22,13 @@ from timeball.client.messages.schedule_list import OWNER_TAG
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall, parse_job_id
-from timeball.cluster.api.calls.spec import LIMIT_REACHED, REQUEST_ID_HEADER, Endpoints, Reply
+from timeball.cluster.api.calls.spec import (
+    LIMIT_REACHED,
+    REQUEST_ID_HEADER,
+    Endpoints,
+    Reply,
+    boolean,
+)
 from timeball.cluster.api.encoding.handler_results import HandlerResult, parse_request_id
 from timeball.cluster.api.encoding.masking import after_edit, fields_of
 from timeball.cluster.api.encoding.payloads import decode_value, pack_value
@@ -71,6 +77,7 @@ from timeball.cluster.state.schema.results import (
     TriggerStatus,
 )
 from timeball.cluster.wire.ids import api_names, encode_execution_id
+from timeball.cluster.wire.query import Parameter
 from timeball.cluster.wire.timestamps import parse_day_or_timestamp
 
 endpoints = Endpoints("timetables")
@@ -224,10 +231,11 @@ async def _backfill(
     call: ApiCall, write: Write[Backfilled], start: date | int, until: date | int
 ) -> Backfilled:
     """Propose the range's nominal times, computing them again if the job changes meanwhile."""
+    body: messages.BackfillRequest = call.body()
     for _ in range(BACKFILL_TRIES):
         job = await call.find_job()
         call.require_limits_of(job)
-        plan = await _plan(call, job, start, until)
+        plan = await _plan(call, job, start, until, again=body.again, at_once=body.at_once or 0)
         # The context is stored with the receipt. A repeat skips this function, and still warns.
         write.context = plan.warning
         filled = await write.propose(plan.operation)
@@ -237,7 +245,38 @@ async def _backfill(
     raise Overloaded(detail, retry_after_ms=RETRY_MS)
 
 
-async def _plan(call: ApiCall, job: Job, start: date | int, until: date | int) -> Plan:
+@endpoints.get(
+    "/v1/jobs/{job_id}/backfill",
+    summary="Count the runs that a backfill would start",
+    permission=permissions.READ_OR_SUBMIT,
+    parameters=(
+        Parameter("start", messages.Instant, "As in a backfill.", required=True),
+        Parameter("until", messages.Instant, "As in a backfill.", required=True),
+        boolean("again", "As in a backfill.", default="false"),
+    ),
+    replies={200: Reply(messages.BackfillPreview, "The times, by what would happen to them.")},
+    problems=(Conflict,),
+)
+async def preview_backfill(call: ApiCall) -> messages.BackfillPreview:
+    start = call.query.day_or_timestamp("start")
+    until = call.query.day_or_timestamp("until")
+    again = call.query.choice("again", ("true", "false")) == "true"
+    await call.wait_until_fresh()
+    job = await call.find_job()
+    if start is None or until is None:
+        raise InvalidRequest.at("start" if start is None else "until", "is required")
+    plan = await _plan(call, job, start, until, again=again, at_once=0)
+    return messages.BackfillPreview(
+        new=len(plan.operation.nominals),
+        repeated=len(plan.operation.repeats),
+        existing=len(plan.existing),
+        warnings=plan.warning.splitlines(),
+    )
+
+
+async def _plan(
+    call: ApiCall, job: Job, start: date | int, until: date | int, *, again: bool, at_once: int
+) -> Plan:
     if job.timetable is None:
         raise not_recurring(call.request)
     if job.timetable.after_end:
@@ -245,10 +284,9 @@ async def _plan(call: ApiCall, job: Job, start: date | int, until: date | int) -
             f"job {job.id} counts from the end of each run, so it has no past times to backfill:"
             " trigger it instead"
         )
-    body: messages.BackfillRequest = call.body()
     try:
         times = times_between(job.timetable, start, until, call.services.now_ms())
-        return await plan_backfill(call, job, times, again=body.again, at_once=body.at_once or 0)
+        return await plan_backfill(call, job, times, again=again, at_once=at_once)
     except TimetableError as error:
         detail = f"the schedule of job {job.id} cannot be evaluated ({error}): update the job"
         raise Conflict(detail) from error

@@ -4,9 +4,12 @@ The answer comes from facts: an execution, an entry of the job's history, and th
 job had then (see `state.model.schedule_history`). Where those are gone, it says so.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from datetime import date
+from typing import NamedTuple
 
 from timeball.client import messages
+from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.views.durable import Caller
 from timeball.cluster.api.views.schedules import describe_timetable
 from timeball.cluster.api.views.timetable_history import (
@@ -16,31 +19,59 @@ from timeball.cluster.api.views.timetable_history import (
     run_view,
 )
 from timeball.cluster.schedule.errors import TimetableError
-from timeball.cluster.schedule.explain import explain_fires
-from timeball.cluster.schedule.timetable import has_time, walk
+from timeball.cluster.schedule.explain import explain_fires, local_time
+from timeball.cluster.schedule.timetable import day_bounds, has_time, walk
+from timeball.cluster.schedule.zones import zone
 from timeball.cluster.state.model.latest_runs import history_entry
+from timeball.cluster.state.model.no_runs import LEFT_THE_CODE
 from timeball.cluster.state.model.records import Execution, Job, Origin, OutcomeKind
 from timeball.cluster.state.model.run_facts import origin_of
-from timeball.cluster.state.model.schedule_history import known_since
+from timeball.cluster.state.model.schedule_history import known_since, was_stopped
 from timeball.cluster.state.schema.definitions import FormerTimetable, Timetable
 from timeball.cluster.wire.timestamps import render_timestamp
 
-SPAN_MS = 60_000
-"""People ask about a minute, and the times of an interval may have seconds."""
-
+_MINUTE_MS = 60_000
+_WITHOUT_RUN = ("skipped", "missed", "coalesced")
 _FORGOTTEN = "The cluster no longer knows what became of that time."
 
 
+class Period(NamedTuple):
+    """The times from `from_ms`, and before `end_ms`, that a person asks about."""
+
+    from_ms: int
+    end_ms: int
+    is_day: bool
+
+
+def period_of(timetable: Timetable, at: date | int) -> Period:
+    """Return a day in the schedule's zone, or a minute: an interval's times may have seconds."""
+    if isinstance(at, int):
+        return Period(at, at + _MINUTE_MS, is_day=False)
+    try:
+        first_ms, last_ms = day_bounds(timetable, at)
+    except TimetableError as error:
+        raise InvalidRequest.at("at", f"give a timestamp, because of {error}") from error
+    if not 0 <= first_ms <= last_ms <= messages.MAX_INSTANT_MS:
+        raise InvalidRequest.at("at", "the day is outside the years 1970 to 9999")
+    return Period(first_ms, last_ms + 1, is_day=True)
+
+
 def explain_time(
-    caller: Caller, job: Job, executions: Sequence[Execution], from_ms: int, now_ms: int
+    caller: Caller, job: Job, executions: Sequence[Execution], period: Period, now_ms: int
 ) -> messages.TimeExplained:
-    """Explain a job's first time in the minute from `from_ms`, given its executions of then."""
-    if from_ms > now_ms:
+    """Explain one of a job's times in a period, given its executions of then."""
+    if period.from_ms > now_ms:
         return messages.TimeExplained("future", "That time has not come yet.")
     try:
-        return _Past(caller, job, executions, now_ms).explain(from_ms)
+        return _Past(caller, job, executions, now_ms).explain(period)
     except TimetableError as error:
         return messages.TimeExplained("unknown", f"Its times cannot be computed: {error}.")
+
+
+def _has_had_no_run(time: messages.TimeExplained) -> bool:
+    if time.outcome is None:
+        return time.cause in ("paused", "unplanned")
+    return time.outcome.fate in _WITHOUT_RUN
 
 
 class _Past:
@@ -59,19 +90,30 @@ class _Past:
             job, (x for x in executions if origin_of(x) is not Origin.TRIGGER)
         )
 
-    def explain(self, from_ms: int) -> messages.TimeExplained:
-        end_ms = from_ms + SPAN_MS
+    def explain(self, period: Period) -> messages.TimeExplained:
+        times = self._explain_own_times(period)
+        first = next(times, None)
+        if first is None:
+            return self._explain_other_time(period)
+        if not period.is_day or _has_had_no_run(first):
+            return first
+        return next(filter(_has_had_no_run, times), first)
+
+    def _explain_own_times(self, period: Period) -> Iterator[messages.TimeExplained]:
+        """A day may have 86,400 times, so this takes only those at which the answer can change."""
         recurrence = self._recurrence
         times = set(self._runs)
         for entry in recurrence.history:
             times.update((entry.first_ms, entry.last_ms))
-        for timetable in (recurrence.timetable, *(one.timetable for one in recurrence.former)):
-            if not timetable.after_end:
-                times.update(walk(timetable, from_ms - 1, end_ms - 1, 1))
-        for at_ms in sorted(one for one in times if from_ms <= one < end_ms):
+        before_ms = period.from_ms - 1
+        planned = [(one.timetable, one.planned_ms) for one in recurrence.former]
+        for timetable, planned_ms in (*planned, (recurrence.timetable, recurrence.planned_ms)):
+            for after_ms in {before_ms, max(before_ms, planned_ms)}:
+                if not timetable.after_end and after_ms < period.end_ms - 1:
+                    times.update(walk(timetable, after_ms, period.end_ms - 1, 1))
+        for at_ms in sorted(one for one in times if period.from_ms <= one < period.end_ms):
             if (found := self._explain_own_time(at_ms)) is not None:
-                return found
-        return self._explain_other_time(from_ms)
+                yield found
 
     def _explain_own_time(self, at_ms: int) -> messages.TimeExplained | None:
         """Return None if the schedule did not have this time."""
@@ -87,7 +129,8 @@ class _Past:
         # behind. Unless one has run, it is not a time that the schedule had.
         is_added = timetable is not None and not is_named and self._overtaken(at_ms) is not None
         if entry is not None and (entry.kind == OutcomeKind.FIRED or not is_added):
-            return messages.TimeExplained("outcome", "", nominal_at, outcome_view(entry))
+            outcome = outcome_view(self._recurrence, entry, at_ms)
+            return messages.TimeExplained("outcome", "", nominal_at, outcome)
         return messages.TimeExplained(*self._why_no_record(at_ms), nominal_at) if is_named else None
 
     def _timetable_at(self, at_ms: int) -> Timetable | None:
@@ -107,12 +150,16 @@ class _Past:
         recurrence = self._recurrence
         if at_ms > self._now_ms:
             return "future", "That time has not come yet."
-        if (former := self._overtaken(at_ms)) is not None:
+        former = self._overtaken(at_ms)
+        is_forgotten = former is None and at_ms <= recurrence.planned_ms
+        if is_forgotten:
+            return "unknown", _FORGOTTEN
+        if was_stopped(recurrence, at_ms):
+            return "unplanned", LEFT_THE_CODE
+        if former is not None:
             if former.was_paused:
                 return "paused", "The schedule was paused, and was edited before it went on."
             return "unplanned", "The schedule was edited before the cluster got to that time."
-        if at_ms <= recurrence.planned_ms:
-            return "unknown", _FORGOTTEN
         if recurrence.paused_ms and at_ms > recurrence.paused_ms - recurrence.offset_ms:
             reason = f" Reason: {recurrence.pause_reason}" if recurrence.pause_reason else ""
             return "paused", f"The schedule was paused.{reason}"
@@ -122,29 +169,32 @@ class _Past:
             return "unplanned", f"The schedule has stopped: {cause}."
         return "unplanned", "The cluster has yet to get to that time."
 
-    def _explain_other_time(self, from_ms: int) -> messages.TimeExplained:
-        """Explain a minute in which the schedule had no time, as far as is known."""
-        end_ms = from_ms + SPAN_MS
+    def _explain_other_time(self, period: Period) -> messages.TimeExplained:
+        """Explain a period in which the schedule had no time, as far as is known."""
+        from_ms, end_ms, is_day = period
         if end_ms <= self._job.created_ms:
-            detail = f"The schedule did not exist until {render_timestamp(self._job.created_ms)}."
+            own_zone = zone(self._recurrence.timetable.time_zone or "UTC")
+            created = local_time(self._job.created_ms // 1_000 * 1_000, own_zone)
+            detail = f"The schedule did not exist until {created}."
             return messages.TimeExplained("unscheduled", detail)
         from_ms = max(from_ms, self._job.created_ms)
         timetable = self._timetable_at(from_ms)
         if timetable is None:
             return messages.TimeExplained("unknown", _FORGOTTEN)
+        had_none = "It had no run on that day." if is_day else "It had no run at that time."
         was = f"Its rule was then: {describe_timetable(timetable)}."
         if timetable.after_end:  # an entry does not have the times between its ends
             history = self._recurrence.history
             is_within = any(one.first_ms < from_ms < one.last_ms for one in history)
             if is_within or from_ms <= self._known_ms:
                 return messages.TimeExplained("unknown", f"{_FORGOTTEN} {was}")
-            return messages.TimeExplained("unscheduled", f"It had no run at that time. {was}")
+            return messages.TimeExplained("unscheduled", f"{had_none} {was}")
         fires = explain_fires(timetable, from_ms - 1, 1)
         if fires and fires[0].excluded and fires[0].nominal_ms < end_ms:
             fire = fire_view(fires[0])
             why = "; ".join(one for one in fire.why if one.startswith("excluded"))
             return messages.TimeExplained("excluded", f"That time was {why}.", fire.nominal_at)
-        detail = f"It had no run at that time. {was}"
+        detail = f"{had_none} {was}"
         # The notes of the next time name a change of the clocks, which may have moved it.
         if following := next((fire_view(one) for one in fires if not one.excluded), None):
             notes = f" ({'; '.join(following.why)})" if following.why else ""

@@ -20,8 +20,10 @@ from timeball.cluster.schedule.coming_runs import later_runs
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.explain import Fire, explain_fires, explain_from
 from timeball.cluster.schedule.timetable import count_between, has_time, is_simple, last_times, walk
-from timeball.cluster.state.model.attempts import UNCOUNTED
+from timeball.cluster.state.model.attempts import UNCOUNTED, Outcome
+from timeball.cluster.state.model.dead_reasons import EXHAUSTED_BY
 from timeball.cluster.state.model.latest_runs import LatestRun, latest_run
+from timeball.cluster.state.model.no_runs import why_no_run
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
@@ -54,6 +56,13 @@ _REQUESTED: dict[Origin, messages.FateName] = {
     Origin.TRIGGER: "triggered",
     Origin.BACKFILL: "backfilled",
 }
+_STARTS = {"triggered": "Started on request.", "backfilled": "Started by a backfill."}
+_DEATHS = {
+    EXHAUSTED_BY[Outcome.FAILED]: "Its last attempt failed.",
+    EXHAUSTED_BY[Outcome.LEASE_EXPIRED]: "The worker of its last attempt stopped responding.",
+    EXHAUSTED_BY[Outcome.TIMED_OUT]: "Its last attempt timed out.",
+}
+_ENDS = {"dead": "failed", "cancelled": "was cancelled"}
 
 type ShownRun = Execution | LatestRun
 """Of a run whose record is gone, the schedule may still know the id and the state."""
@@ -88,7 +97,7 @@ def history_views(
         uncovered, (item for item in runs.items() if item[0] < end_ms)
     )
     return [
-        outcome_view(one)
+        outcome_view(job.recurrence, one)
         if isinstance(one, OccurrenceOutcome)
         else run_view(caller, job, time_ms, one, now_ms=now_ms)
         for time_ms, one in heapq.nlargest(limit, past, key=itemgetter(0))
@@ -117,7 +126,7 @@ def run_view(
 ) -> messages.FateView:
     """Render the outcome of a time from its latest run."""
     if isinstance(run, Execution):
-        return _execution_outcome_view(caller, run, now_ms)
+        return _execution_outcome_view(caller, job, run, now_ms)
     return messages.FateView(
         first_at=render_timestamp(time_ms),
         last_at=render_timestamp(time_ms),
@@ -126,6 +135,7 @@ def run_view(
         reason="",
         execution_id=encode_execution_id(str(job.id), run.nominal_ms),
         state=EXECUTION_STATE_NAMES[run.state],
+        detail=_STARTS["backfilled"],
     )
 
 
@@ -230,29 +240,43 @@ def _was_replayed(execution: Execution) -> bool:
     return counted > execution.attempts_used
 
 
-def outcome_view(fate: OccurrenceOutcome) -> messages.FateView:
-    """Render an entry of the history."""
+def outcome_view(
+    recurrence: Recurrence, fate: OccurrenceOutcome, time_ms: int | None = None
+) -> messages.FateView:
+    """Render an entry of the history. With `time_ms`, the reason is that of this time."""
+    if fate.kind == OutcomeKind.FIRED:
+        reason = fate.reason
+        detail = f"It fired, and {_ENDS.get(reason, reason)}. Its record is no longer kept."
+    else:
+        reason, detail = why_no_run(recurrence, fate, time_ms)
     return messages.FateView(
         first_at=render_timestamp(fate.first_ms),
         last_at=render_timestamp(fate.last_ms),
         count=fate.count,
         fate=_FATE_NAMES[OutcomeKind(fate.kind)],
-        reason=fate.reason,
+        reason=reason,
         execution_id=None,
         state=None,
+        detail=detail,
     )
 
 
-def _execution_outcome_view(caller: Caller, execution: Execution, now_ms: int) -> messages.FateView:
+def _execution_outcome_view(
+    caller: Caller, job: Job, execution: Execution, now_ms: int
+) -> messages.FateView:
+    assert job.recurrence is not None
     nominal_at = render_timestamp(time_of(execution))
     identity = id_of(execution)
     state = execution_state(execution)
     fate = _REQUESTED.get(origin_of(execution))
     reason = execution.reason
+    detail = _STARTS.get(fate or "", "")
+    if execution.state is ExecutionState.DEAD:
+        detail = _DEATHS.get(reason) or f"It failed: {reason.replace('_', ' ')}."
     if execution.state is ExecutionState.SKIPPED:
         outcome = outcome_of(execution)
         fate = fate or _FATE_NAMES[OutcomeKind(outcome.kind)]
-        reason = outcome.reason
+        reason, detail = why_no_run(job.recurrence, outcome)
     elif fate is None:
         waits = execution.state is ExecutionState.SCHEDULED and not execution.attempts_used
         fate = (
@@ -268,6 +292,7 @@ def _execution_outcome_view(caller: Caller, execution: Execution, now_ms: int) -
         execution_id=identity,
         state=state,
         waiting_for=waiting_for,
+        detail=detail,
         wait_state=wait_state(execution),
     )
 
@@ -310,9 +335,7 @@ def _fires_after_pause(recurrence: Recurrence, now_ms: int, count: int) -> list[
 
 def fire_view(fire: Fire) -> messages.FireView:
     """Render an upcoming time, using the API names of timetable fields."""
-    why = [
-        text.replace("rules[", "schedules[").replace("exclusions[", "exclude[") for text in fire.why
-    ]
+    why = [text.replace("rules[", "schedules[") for text in fire.why]
     return messages.FireView(
         nominal_at=render_timestamp(fire.nominal_ms),
         local=fire.local,

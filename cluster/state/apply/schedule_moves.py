@@ -24,6 +24,7 @@ from timeball.cluster.state.model.records import (
     Runs,
 )
 from timeball.cluster.state.model.run_facts import origin_of, time_of
+from timeball.cluster.state.model.schedule_history import record_return
 from timeball.cluster.state.model.schedule_records import copy_record, go_on_from
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import feature_levels
@@ -94,6 +95,12 @@ def _take_record(store: Store, old: Job, job: Job, *, is_new: bool) -> None:
             target.paused_ms = source.paused_ms
             target.pause_reason = source.pause_reason
             target.resume_ms = source.resume_ms
+    if store.level >= feature_levels.RECORDED_STOPS:
+        target.moved_from = old.id
+        if is_new and source.stopped:  # the new job catches up with the times of the stop
+            target.stops = source.stops[-1:]
+            record_return(target, store.log_time_ms - target.offset_ms)
+            store.recharge_schedule(job)
     target.succeeded_ms = max(target.succeeded_ms, source.succeeded_ms)
     store.plan(job)
     store.touched.append(job)

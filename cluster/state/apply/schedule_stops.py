@@ -10,16 +10,15 @@ from timeball.cluster.state.apply.executions import skip_occurrence
 from timeball.cluster.state.apply.schedule_moves import is_movable
 from timeball.cluster.state.apply.timetables import end_stop, find_timetable, reset_to_present
 from timeball.cluster.state.model.events import EventKind
+from timeball.cluster.state.model.no_runs import UNDECLARED
 from timeball.cluster.state.model.records import Job, Origin, OutcomeKind, Recurrence
 from timeball.cluster.state.model.run_facts import origin_of
+from timeball.cluster.state.model.schedule_history import record_stop
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.bounds import MAX_REASON_CHARS
 from timeball.cluster.state.schema.operations import SetStopped
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
 from timeball.cluster.state.store import Store
-
-UNDECLARED = "undeclared"
-"""Why a run of a stopped schedule was skipped, below `PROVEN_STOPS`."""
 
 
 def set_stopped(store: Store, operation: SetStopped) -> Changed:
@@ -47,6 +46,9 @@ def _stop(store: Store, job: Job, record: Recurrence, reason: str) -> None:
     store.unplan(job)
     reset_to_present(store, record, record.offset_ms)
     record.stopped = reason
+    if store.level >= feature_levels.RECORDED_STOPS:
+        record_stop(record, store.log_time_ms - record.offset_ms)
+        store.recharge_schedule(job)
     store.plan(job)
     store.touched.append(job)
     store.events.of_job(job, EventKind.JOB_UPDATED)

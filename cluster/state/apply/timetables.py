@@ -41,7 +41,7 @@ from timeball.cluster.state.model.records import (
     Runs,
 )
 from timeball.cluster.state.model.run_facts import origin_of
-from timeball.cluster.state.model.schedule_history import record_outcome
+from timeball.cluster.state.model.schedule_history import record_outcome, record_return
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES
 from timeball.cluster.state.model.task_schedules import FAILURE
 from timeball.cluster.state.model.timetables import is_planned
@@ -180,6 +180,7 @@ def _record_outcomes(store: Store, job: Job, recurrence: Recurrence, item: _Step
         )
         record_outcome(job, outcome, store.level, store.log_time_ms)
     store.recharge_schedule(job)
+    waiters.review_times(store, job)
 
 
 def _use_skips(recurrence: Recurrence, item: _Step) -> None:
@@ -532,6 +533,9 @@ def end_stop(store: Store, job: Job) -> None:
     record.stopped = ""
     if store.level < feature_levels.PROVEN_STOPS:
         record.skip_to_ms = max(store.log_time_ms - record.offset_ms, 0)
+    if store.level >= feature_levels.RECORDED_STOPS:
+        record_return(record, store.log_time_ms - record.offset_ms)
+        store.recharge_schedule(job)
     store.plan(job)
     store.touched.append(job)
     store.events.of_job(job, EventKind.JOB_UPDATED)

@@ -521,6 +521,8 @@ RecurrenceRecord: Any = layout(
     ("former", "list[FormerTimetable]", []),
     ("failed_ms", "int", 0),  # feature level 24
     ("backfills", "BackfillsRecord | None", None),
+    ("stops", "list[tuple[int, int]]", []),
+    ("moved_from", "int", 0),
 )
 NO_IMMEDIATE_RUN: Final = -1
 RunDetails = tuple[Origin | None, Definition | None, int | None]
@@ -629,6 +631,10 @@ class Recurrence:
         """The timetables that the latest edits have replaced, oldest first."""
         self.known_ms = 0
         """Those two lists lack nothing after this time (0: not set yet); see `known_since`."""
+        self.stops: list[tuple[int, int]] = _EMPTY_LIST
+        """The latest ranges of nominal times in which it was `stopped`; see `record_stop`."""
+        self.moved_from = 0
+        """The job that has its earlier times, if it has moved; see `apply.schedule_moves`."""
         self.asked: dict[int, Origin] = _EMPTY_DICT
         """Kept executions that a trigger or backfill created, by nominal time."""
         self.begun: dict[int, Definition] = _EMPTY_DICT
@@ -736,7 +742,8 @@ class Recurrence:
         has_past: bool,
     ) -> tuple[Any, ...]:
         backfills = self.backfills.stored() if has_past and self.backfills is not None else None
-        has_level_24 = has_past and (self.failed_ms > 0 or backfills is not None)
+        has_breaks = has_past and bool(self.stops or self.moved_from)
+        has_level_24 = has_breaks or (has_past and (self.failed_ms > 0 or backfills is not None))
         has_newest = has_level_24 or (has_past and bool(self.known_ms or self.former))
         fields: tuple[Any, ...] = (
             self.timetable,
@@ -777,6 +784,8 @@ class Recurrence:
             fields = (*fields, self.deleted, *newer, self.immediate_ms, self.resumed_ms)
             if has_newest:
                 fields = (*fields, self.stopped, self.triggered_ms, self.known_ms, self.former)
+                if has_breaks:
+                    return (*fields, self.failed_ms, backfills, self.stops, self.moved_from)
                 return (*fields, self.failed_ms, backfills) if has_level_24 else fields
             is_newest = self.stopped or self.triggered_ms
             return (*fields, self.stopped, self.triggered_ms) if is_newest else fields
@@ -807,6 +816,8 @@ class Recurrence:
         recurrence.history = record.history or _EMPTY_LIST
         recurrence.former = record.former or _EMPTY_LIST
         recurrence.known_ms = record.known_ms
+        recurrence.stops = record.stops or _EMPTY_LIST
+        recurrence.moved_from = record.moved_from
         recurrence.asked = record.asked or _EMPTY_DICT
         recurrence.begun = _loaded_definitions(record.begun) if record.begun else _EMPTY_DICT
         recurrence.ran_early = record.ran_early or _EMPTY_LIST
@@ -989,6 +1000,8 @@ class Job:
             recurrence.immediate_ms = min(recurrence.immediate_ms, now_ms)
             recurrence.succeeded_ms = min(recurrence.succeeded_ms, now_ms)
             recurrence.failed_ms = min(recurrence.failed_ms, now_ms)
+            if recurrence.stops:
+                recurrence.stops = [(min(x, now_ms), min(y, now_ms)) for x, y in recurrence.stops]
             if (backfills := recurrence.backfills) is not None:
                 backfills.latest_ms = min(backfills.latest_ms, now_ms)
                 backfills.delayed_ms = min(backfills.delayed_ms, now_ms)

@@ -1,10 +1,10 @@
-"""What a schedule remembers of its past: the outcomes of its times, and its former timetables.
+"""What a schedule remembers of its past: the outcomes of its times, its timetables and its stops.
 
 The history has the nominal times that have no execution in memory, sorted by time. An entry joins
 times with the same outcome only if no other time and no edit lies between them. So it stands for
 every time that the timetable has from its first to its last, and for no other.
 
-Both lists are bounded. That rule therefore holds only after `known_since`, which also excludes what
+The lists are bounded. That rule therefore holds only after `known_since`, which also excludes what
 a feature level below 23 has recorded. All-time totals are counted in `Recurrence`.
 """
 
@@ -57,6 +57,24 @@ def record_timetable(recurrence: Recurrence, edited_ms: int) -> None:
     recurrence.former = [*recurrence.former, former]
     if len(recurrence.former) > FORMER_TIMETABLES_KEPT:
         recurrence.known_ms = max(recurrence.known_ms, recurrence.former.pop(0).edited_ms)
+
+
+def record_stop(recurrence: Recurrence, after_ms: int, to_ms: int = 0) -> None:
+    """Remember that no code declares a schedule after a nominal time (`to_ms` 0: until now)."""
+    recurrence.stops = [*recurrence.stops, (after_ms, to_ms)][-HISTORY_KEPT:]
+
+
+def record_return(recurrence: Recurrence, to_ms: int) -> None:
+    """End a schedule's stop with a nominal time."""
+    if recurrence.stops and not recurrence.stops[-1][1]:
+        recurrence.stops = [*recurrence.stops[:-1], (recurrence.stops[-1][0], to_ms)]
+    else:  # it has stopped at an earlier feature level, and its planner has not moved since
+        record_stop(recurrence, recurrence.planned_ms, to_ms)
+
+
+def was_stopped(recurrence: Recurrence, time_ms: int) -> bool:
+    """Return whether a nominal time is known to have passed during a stop."""
+    return any(after_ms < time_ms <= (to_ms or time_ms) for after_ms, to_ms in recurrence.stops)
 
 
 def record_outcome(

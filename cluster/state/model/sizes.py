@@ -214,8 +214,8 @@ def is_small(timetable: Timetable) -> bool:
 
 
 def past_bytes(recurrence: Recurrence) -> int:
-    """Return the size of a schedule's history, backfilled times and former timetables."""
-    size = _OUTCOME * len(recurrence.history)
+    """Return the size of a schedule's history, stops, backfilled times and former timetables."""
+    size = _OUTCOME * (len(recurrence.history) + len(recurrence.stops))
     if recurrence.backfills is not None:
         size += _BACKFILLED_TIME * len(recurrence.backfills.ended)
     for former in recurrence.former:

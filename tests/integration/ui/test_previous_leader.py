@@ -50,6 +50,20 @@ async def test_schedule_can_be_paused_and_resumed(tab, scene):
         assert bool(await pause_of(scene, job)) == (verb == "Pause")
 
 
+async def test_skips_are_undone_and_a_backfill_is_counted(tab, scene):
+    job = await scene.skipping_schedule()
+    await tab.go(f"schedules/{job}")
+    await tab.click("Undo skips")
+    await tab.click("Undo 1 skip")
+    await tab.shows("no longer skips a run.")
+    await tab.click("Backfill")
+    await tab.page.get_by_label("From").fill("2020-01-01")
+    await tab.page.get_by_label("Until").fill("2021-01-01")
+    await tab.shows("This starts 2 runs.")
+    await tab.page.get_by_role("dialog").get_by_role("button", name="Backfill").click()
+    await tab.shows("Started 2 runs.")
+
+
 async def test_pause_does_not_replace_that_of_a_colleague(tab, scene):
     job = await scene.schedule()
     await tab.go(f"schedules/{job}")

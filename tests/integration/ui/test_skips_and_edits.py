@@ -23,5 +23,6 @@ async def test_skip_is_made_once_moves_with_a_warning_and_is_undone(admin, clien
     assert await admin.serious_findings() == []
 
     await admin.click("Undo skips")
+    await admin.click("Undo 1 skip")
     await admin.shows("parcels no longer skips a run.")
     assert (await client.job(job.job_id, consistency="strong")).timetable.skips == 0

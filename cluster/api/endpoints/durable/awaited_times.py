@@ -10,13 +10,13 @@ from typing import NamedTuple
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.calls.call import ApiCall
-from timeball.cluster.history.lookups import find_execution
+from timeball.cluster.history.lookups import earlier_jobs, find_execution
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.explain import local_time
 from timeball.cluster.schedule.timetable import day_bounds, has_time, last_times
 from timeball.cluster.schedule.zones import zone
 from timeball.cluster.state.apply.durable import endings
-from timeball.cluster.state.model.awaited_times import REMEMBERED, outcome_of_time
+from timeball.cluster.state.model.awaited_times import REMEMBERED, outcome_of_skip, outcome_of_time
 from timeball.cluster.state.model.latest_runs import latest_run
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.run_facts import time_of
@@ -79,17 +79,29 @@ def _find_schedule(call: ApiCall, names: tuple[str, ...]) -> Job | None:
 async def _find_run(call: ApiCall, job: Job, at: date | int, given: str) -> FoundTime:
     recurrence = job.recurrence
     assert recurrence is not None
+    first_ms = at if isinstance(at, int) else day_bounds(recurrence.timetable, at)[0]
+    earlier = await earlier_jobs(call, job, first_ms)
+    for one in (job, *earlier):
+        for time_ms in _times_in(one, at):
+            if (found := await _known_run(call, one, time_ms)) is not None:
+                return found
     present_ms = _time_in(recurrence.timetable, at)
-    # If the day has had its run before an edit of the times, that run counts.
-    earlier = [(_time_in(one.timetable, at), one.edited_ms) for one in reversed(recurrence.former)]
-    times = [present_ms, *(ms for ms, edited_ms in earlier if ms and ms <= edited_ms)]
-    for time_ms in dict.fromkeys(filter(None, times)):
-        if (found := await _known_run(call, job, time_ms)) is not None:
-            return found
     if present_ms is None:
         return _no_run(f"schedule {recurrence.name!r} has no time for {given}")
-    outcome = outcome_of_time(job, present_ms)
+    outcome = outcome_of_time(job, present_ms, has_time)
+    for one in earlier:
+        outcome = outcome or outcome_of_skip(one, present_ms, has_time)
     return _found(job, present_ms, present_ms, outcome if isinstance(outcome, Ending) else None)
+
+
+def _times_in(job: Job, at: date | int) -> list[int]:
+    """If the day has had its run before an edit of the times, that run counts too."""
+    recurrence = job.recurrence
+    assert recurrence is not None
+    earlier = [(_time_in(one.timetable, at), one.edited_ms) for one in reversed(recurrence.former)]
+    times = [_time_in(recurrence.timetable, at)]
+    times += [time_ms for time_ms, edited_ms in earlier if time_ms and time_ms <= edited_ms]
+    return list(dict.fromkeys(filter(None, times)))
 
 
 def _time_in(timetable: Timetable, at: date | int) -> int | None:

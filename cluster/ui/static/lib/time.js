@@ -65,6 +65,16 @@ export function dateTimeIn(at, timeZone) {
 }
 
 /**
+ * Rewrites the timestamps in a text of the node as `dateTimeIn` does, and names their zone.
+ * @param {string} text
+ * @param {string | null} [timeZone]
+ */
+export function withTimesIn(text, timeZone) {
+  const timestamps = /\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[+-]\d\d:\d\d)/g;
+  return text.replace(timestamps, (at) => `${dateTimeIn(at, timeZone)} ${timeZone ?? zoneName()}`);
+}
+
+/**
  * Formats as `09:00`.
  * @param {string | number} at
  */

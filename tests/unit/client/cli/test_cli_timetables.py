@@ -259,6 +259,17 @@ def test_explain_command_shows_past_times_in_the_schedules_zone(kit) -> None:
     assert "2026-02-27 19:00:00 America/New_York" in result.stdout
 
 
+def test_explain_command_asks_for_a_whole_day_and_shows_the_nodes_reason(kit) -> None:
+    skipped = EXPLAINED["past"][0] | {"detail": "The node says so."}
+    asked = {"cause": "outcome", "detail": "", "outcome": skipped}
+    answer = {**EXPLAINED, "past": [skipped, EXPLAINED["past"][1]], "at": asked}
+    words = ["job", "explain", "7", "--at", "2026-03-01"]
+    result, [seen] = answered(kit, "/v1/jobs/7/explain", answer, *words)
+    assert seen.query["at"] == "2026-03-01"
+    _, first, note, second = result.stdout.splitlines()
+    assert ("skipped" in first, note.strip(), "7-9" in second) == (True, "The node says so.", True)
+
+
 def test_explain_command_handles_a_job_without_history_or_upcoming_runs(kit) -> None:
     answer = {**EXPLAINED, "past": [], "next": []}
     result, _ = answered(kit, "/v1/jobs/7/explain", answer, "job", "explain", "7")

@@ -148,6 +148,46 @@ async def test_rollback_brings_it_back_with_its_record_and_catches_up_by_its_rul
     assert shop.minutes == [1, 2, 3, *later]
 
 
+@pytest.mark.parametrize("queue", ["a", "b"], ids=["in its queue", "in another queue"])
+@pytest.mark.parametrize("how", ["one", "none", "with other times", "paused meanwhile"])
+async def test_times_of_a_stop_are_explained_by_it_after_the_return(shop, queue, how):
+    async def why(minute):
+        at = START.replace(minute=minute, second=0)
+        asked = (await shop.api.explain_job(await shop.job_id(f"{queue}.bill"), at=at)).at
+        return asked.detail or asked.outcome.detail or asked.outcome.state
+
+    times = Cron("* * * * *", catch_up="none" if how == "none" else "one")
+    await shop.work(shop.release(schedule=times), 1)
+    await shop.work(shop.release(schedule=None), 7)
+    if how == "paused meanwhile":
+        await shop.api.pause_job(await shop.job_id())
+    if how == "with other times":
+        times = Cron("30 * * * *")
+    await shop.work(shop.release(queue, times), 4)
+    if how == "paused meanwhile":
+        await shop.api.resume_job(await shop.job_id(f"{queue}.bill"))
+        await shop.cluster.advance(seconds=1)
+        assert await why(12) == "The schedule was paused."
+    for minute in range(4, 8):
+        assert (await why(minute)).startswith("The schedule had left the code."), minute
+    assert await why(1) == "succeeded"
+
+
+async def test_times_of_a_later_pause_are_not_explained_by_an_earlier_stop(shop):
+    times = Cron("* * * * *", catch_up="none")
+    await shop.work(shop.release(schedule=times), 1)
+    await shop.work(shop.release(schedule=None), 7)
+    await shop.work(shop.release(schedule=times), 2)
+    job_id = await shop.job_id()
+    await shop.api.pause_job(job_id)
+    await shop.cluster.advance(3 * MINUTE)
+    await shop.api.resume_job(job_id, missed="catch_up")
+    await shop.cluster.advance(seconds=1)
+    past = (await shop.api.explain_job(job_id)).past
+    missed = [(x.count, x.reason) for x in past if x.fate == "missed"]
+    assert missed == [(3, "catch_up"), (5, "undeclared")]
+
+
 def service(module, queue, name, ran, **options):
     """Return the only task of a service of the app "shop"."""
 

@@ -91,10 +91,9 @@ def test_explanation_lists_excluded_times_between_fires_with_their_reason() -> N
         ("2026-05-03", True),
         ("2026-05-04", False),
     ]
-    assert fires[1].why == ["excluded by exclusions[0]: the date 2026-05-01 in Europe/Berlin"]
+    assert fires[1].why == ["excluded by the date 2026-05-01 in Europe/Berlin"]
     assert fires[2].why == [
-        "excluded by exclusions[1]: the window '* * * * sat,sun' in Europe/Berlin, "
-        "local time 2026-05-02T09:00:00+02:00"
+        "excluded by the window '* * * * sat,sun' in Europe/Berlin, local time 2026-05-02 09:00:00"
     ]
     assert fires[0].why == fires[4].why == []
 

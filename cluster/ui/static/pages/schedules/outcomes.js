@@ -7,34 +7,6 @@ import { dateTimeIn } from "../../lib/time.js";
 
 export const STRIP_LENGTH = 20;
 
-/** @type {Record<string, string>} */
-const REASONS = {
-  overlap: "Overlap: an earlier run was still active.",
-  superseded: "A later run replaced it while it waited.",
-  queue_full: "Its queue was full, and earlier runs were still waiting.",
-  buffer_full: "Its buffer of waiting runs was full.",
-  requested: "Skipped on request.",
-  moved: "The schedule has moved to another queue.",
-  edited: "The schedule got other times and other steps while this run waited.",
-  undeclared: "The schedule had left the code.",
-  paused: "The schedule was paused.",
-  expired: "It expired before a worker could start it.",
-};
-/** @type {Record<string, string>} */
-const DEATHS = {
-  "attempts_exhausted:failed": "Its last attempt failed.",
-  "attempts_exhausted:lease_expired": "The worker of its last attempt stopped responding.",
-  "attempts_exhausted:timed_out": "Its last attempt timed out.",
-};
-/** @type {Record<string, string>} */
-const FATES = {
-  coalesced: "The cluster had no leader, or the schedule was paused. One later run made up for it.",
-  missed:
-    "The cluster had no leader, or the schedule was paused, and the catch-up policy left it out.",
-  triggered: "Started on request.",
-  backfilled: "Started by a backfill.",
-};
-
 /**
  * The state of an occurrence's execution, or the reason why it has none.
  * @param {Api.FateView} outcome
@@ -47,9 +19,8 @@ export function stateOf(outcome) {
 }
 
 /** @param {Api.FateView} outcome */
-export function explanation({ fate, reason, state }) {
-  if (state === "dead") return DEATHS[reason] ?? `It failed: ${words(reason)}.`;
-  return (fate !== "missed" && REASONS[reason]) || FATES[fate] || words(reason);
+export function explanation({ detail, reason }) {
+  return detail || words(reason);
 }
 
 /**

@@ -83,7 +83,7 @@ export function fireList(fires, inChosenZone = false) {
           <span><span class="weekday">${weekday}</span> ${day} <strong>${time}</strong> <span class="muted">${offset}</span></span>
           ${excluded ? badge("excluded") : html`<span class="muted optional">${relative(due_at)}</span>`}
         </div>
-        ${why.map((text) => html`<small class="problem warning">${messageOf(inUnits(text)).replace(/ by exclude\[\d+\]/, "")}</small>`)}
+        ${why.map((text) => html`<small class="problem warning">${messageOf(inUnits(text))}</small>`)}
       </li>`;
     })}
   </ol>`;

@@ -1,6 +1,6 @@
 /** The page of one schedule: its settings, its next runs, and what became of the past ones. */
 
-import { actionButton, dialogButton } from "../../components/actions.js";
+import { dialogButton } from "../../components/actions.js";
 import { advice } from "../../components/advice.js";
 import { Card, empty, facts, loaded, notice, PageHeader } from "../../components/layout.js";
 import { table } from "../../components/table.js";
@@ -18,7 +18,7 @@ import { cancelDialog } from "../executions/controls.js";
 import { payloadDetails } from "../tasks/arguments.js";
 import { argumentsDialog } from "../tasks/rerun.js";
 import { backfillDialog, runAgainButton } from "./backfill.js";
-import { nameOf, quickControls, skipDialog, unskip } from "./controls.js";
+import { nameOf, quickControls, skipDialog, unskipDialog } from "./controls.js";
 import { CATCH_UP, editDialog, OVERLAP, ownerOf, scheduleOf } from "./editor.js";
 import { explanation, outcomeStrip, stateOf } from "./outcomes.js";
 import { fireList } from "./preview.js";
@@ -52,7 +52,7 @@ export function SchedulePage({ id, query }) {
           scheduleState(data.job) === "active" &&
             dialogButton("Skip next run", "", () => skipDialog(data.job)),
           Boolean(data.job.timetable?.skips) &&
-            actionButton("Undo skips", "", () => unskip(data.job)),
+            dialogButton("Undo skips", "", () => unskipDialog(data.job)),
           canBackfill(data.job) &&
             dialogButton("Backfill", "", () =>
               backfillDialog(data.job, data.explained.time_zone ?? "UTC"),

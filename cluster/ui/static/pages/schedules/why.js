@@ -9,7 +9,7 @@ import { duration } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { hrefWith, navigate } from "../../lib/router.js";
-import { fromInput, toInput, toMs, zoneName } from "../../lib/time.js";
+import { fromInput, toInput, toMs, withTimesIn, zoneName } from "../../lib/time.js";
 import { errorText } from "../executions/results.js";
 import { explanation, stateOf } from "./outcomes.js";
 
@@ -22,21 +22,20 @@ import { explanation, stateOf } from "./outcomes.js";
  * @returns {Promise<Answer>}
  */
 async function answer(job, atMs) {
-  /** @type {{at: Api.TimeExplained}} */
-  const { at } = await get(path`v1/jobs/${job.job_id}/explain`, { at: atMs, limit: 1, fires: 0 });
+  /** @type {Api.JobExplained & {at: Api.TimeExplained}} */
+  const { at, time_zone } = await get(path`v1/jobs/${job.job_id}/explain`, {
+    at: atMs,
+    limit: 1,
+    fires: 0,
+  });
   const { cause, detail, outcome } = at;
-  if (!outcome)
-    return { tone: cause === "paused" || cause === "unplanned" ? "warning" : "info", text: detail };
+  if (!outcome) {
+    const tone = cause === "paused" || cause === "unplanned" ? "warning" : "info";
+    return { tone, text: withTimesIn(detail, time_zone) };
+  }
   if (outcome.execution_id && outcome.state !== "skipped")
     return answerFromRun(outcome.execution_id);
-  if (outcome.fate === "fired") {
-    const end =
-      outcome.reason === "dead" ? "failed" : outcome.reason.replace("cancelled", "was $&");
-    return {
-      tone: "info",
-      text: `It fired, and ${end}. The record of that run is no longer kept.`,
-    };
-  }
+  if (outcome.fate === "fired") return { tone: "info", text: explanation(outcome) };
   return { tone: "warning", text: `It was ${stateOf(outcome)}. ${explanation(outcome)}` };
 }
 

@@ -35,7 +35,7 @@ GRANTED = {
     "|sendRequest|getReply"
     "|listTasks|(enqueue|preview)Task|findTaskSchedules"
     "|readStream|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
-    "|getWaitReason|listWaitReasons|checkWaits|getOtherFleet|previewRetry"
+    "|getWaitReason|listWaitReasons|checkWaits|getOtherFleet|preview(Retry|Backfill)"
     "|getStore|getCluster|getDescription|getIdentity",
     "work": "holdLimit|declareSchedules|listParents|(checkpoint|suspend|decline)Executions|"
     "declareTasks|getQueueSlots|"
@@ -44,7 +44,7 @@ GRANTED = {
     "|getCluster|getDescription|getIdentity",
     "read": "list(Schedules|Jobs|Executions|Dead|Queues|Checkpoints|Messages)"
     "|checkDeclarations|listTasks|listAudit|listVersions|listLimits|getLimit|listLimitKeys"
-    "|findTaskSchedules|listWaitReasons|checkWaits|getOtherFleet|previewRetry|listTenants"
+    "|findTaskSchedules|listWaitReasons|checkWaits|getOtherFleet|preview(Retry|Backfill)|listTenants"
     "|list(Blocked)?Workers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
     "|get(Job|NamedJob|Execution|WaitReason|Delivery|Queue|QueueSlots|Worker|Node|Store)"
     "|searchExecutions|completeNames|getStatistics|groupDead|listFindings|forecastSchedules"

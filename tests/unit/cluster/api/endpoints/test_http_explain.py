@@ -146,7 +146,7 @@ async def test_explain_lists_excluded_times_without_counting_them_as_runs(api) -
     days = [(fire["nominal_at"][8:10], fire["excluded"]) for fire in fires]
     assert days[:3] == [("30", False), ("01", True), ("02", False)]
     (why,) = fires[1]["why"]
-    assert why.startswith("excluded by exclude[0]")
+    assert why == "excluded by the date 2025-12-01 in UTC"
 
 
 @pytest.mark.parametrize(
