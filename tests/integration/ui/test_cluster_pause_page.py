@@ -26,7 +26,7 @@ async def test_admin_pauses_and_resumes_the_cluster(admin, open_tab, cluster, cl
 
     reader = await open_tab(cluster.urls[1], READER.secret)
     await reader.go(f"executions/{waiting.execution_id}")
-    await reader.shows("timeball cluster resume")
+    await reader.shows("The cluster is paused. Resume it with “Resume cluster”.")
     await expect(reader.button("Resume cluster")).to_have_count(0)
 
     await admin.click("Resume cluster")
