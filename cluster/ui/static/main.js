@@ -15,9 +15,10 @@ function Connecting() {
 }
 
 function App() {
-  const { identity, needsKey, problem } = useStore(session);
+  const { identity, needsKey, problem, isSignedOut } = useStore(session);
   if (identity) return html`<${Shell} identity=${identity} />`;
-  return needsKey ? html`<${SignIn} problem=${problem} />` : html`<${Connecting} />`;
+  if (needsKey) return html`<${SignIn} problem=${problem} isSignedOut=${isSignedOut} />`;
+  return html`<${Connecting} />`;
 }
 
 function applyTheme() {

@@ -52,7 +52,7 @@ async def test_rule_that_is_moved_to_another_queue_stops_firing(admin, client):
     await admin.page.get_by_label("Queues", exact=True).fill("new")
     await admin.click("Save")
     await expect(row).to_contain_text("queue new")
-    await expect(row).not_to_contain_text("firing", ignore_case=True, timeout=5_000)
+    await expect(row).not_to_contain_text("firing", ignore_case=True)
 
 
 async def test_audit_log_is_searched_for_the_key_of_a_limit(admin, client):
@@ -64,6 +64,6 @@ async def test_audit_log_is_searched_for_the_key_of_a_limit(admin, client):
     await expect(rows.first).to_contain_text("key: acme-2")
     await admin.page.get_by_label("Target").fill("acme")
     await admin.page.get_by_label("Target").press("Enter")
-    await expect(rows).to_have_count(1, timeout=10_000)
+    await expect(rows).to_have_count(1)
     await expect(rows).to_contain_text("key: acme ·")
     assert await admin.serious_findings() == []

@@ -164,8 +164,27 @@ async def test_person_sees_and_does_only_what_their_groups_allow(
     await tab.go("cluster")
     await expect(page.get_by_role("heading", name="API keys")).to_have_count(int(is_admin))
     assert await page.evaluate(POST, "/v1/cluster/snapshot") == (202 if is_admin else 403)
-    await expect(page.get_by_role("link", name="Sign out")).to_be_visible()
+    await expect(page.get_by_role("button", name="Sign out")).to_be_visible()
     tab.allow_failed_requests("403")
+
+
+async def test_sign_out_ends_the_proxys_session_and_says_that_the_providers_remains(
+    open_tab, proxy, provider
+):
+    tab = await sign_in(open_tab, proxy, provider, "admin")
+    other = await tab.page.context.new_page()
+    await other.goto(f"{proxy}/ui/")
+    await other.get_by_role("button", name="Sign out").wait_for()
+    await tab.click("Sign out")
+    dialog = tab.page.get_by_role("dialog")
+    await expect(dialog).to_contain_text("until you sign out at the provider")
+    assert await tab.serious_findings() == []
+    await dialog.get_by_role("button", name="Sign out").press("Enter")
+    await tab.page.get_by_label("User").wait_for()
+    await expect(other.get_by_role("status")).to_contain_text("until you sign out at the provider")
+    await other.reload()
+    await other.get_by_label("User").wait_for()
+    tab.problems[:] = [each for each in tab.problems if provider.issuer not in each]
 
 
 async def test_operator_of_one_queue_who_reads_no_other_sees_only_that_one(

@@ -1,4 +1,4 @@
-/** What the browser remembers: the theme, the time zone and the API key. */
+/** What the browser remembers: the theme, the time zone, the API key and the latest sign-out. */
 
 import { Store } from "./store.js";
 
@@ -48,10 +48,25 @@ export const theme = preference("theme", "system");
 /** "local" or "utc". */
 export const zone = preference("zone", "local");
 
+// No tab can reach the key of another that is closed, discarded or on another site. So each sign-out
+// leaves a new id in the shared storage, and a tab's key counts only with the id that it was given at.
+let knownSignOut = read("localStorage", "sign-out");
+if (read("sessionStorage", "sign-out") !== knownSignOut) write("sessionStorage", "key", "");
 let key = read("sessionStorage", "key") ?? read("localStorage", "key") ?? "";
 
+/** Whether the user has signed out in any tab since this one got its key. */
+export function hasSignedOut() {
+  return read("localStorage", "sign-out") !== knownSignOut;
+}
+
+/** @param {string} id */
+export function recordSignOut(id) {
+  write("localStorage", "key", "");
+  write("localStorage", "sign-out", id);
+}
+
 export function apiKey() {
-  return key;
+  return hasSignedOut() ? "" : key;
 }
 
 /**
@@ -60,6 +75,9 @@ export function apiKey() {
  */
 export function setApiKey(value, remember = false) {
   key = value;
+  if (value) knownSignOut = read("localStorage", "sign-out");
+  write("sessionStorage", "sign-out", knownSignOut ?? "");
   write("sessionStorage", "key", remember ? "" : value);
-  write("localStorage", "key", remember ? value : "");
+  // After a sign-out, a key that the device remembers is that of a later session.
+  if (!hasSignedOut()) write("localStorage", "key", remember ? value : "");
 }

@@ -1,11 +1,11 @@
 /** Who is signed in, and which controls they get. The node enforces the same rules. */
 
-import { BASE_URL, endedSessions, get, messageOf, rejection } from "./api.js";
-import { apiKey, PREFIX, setApiKey } from "./preferences.js";
+import { BASE_URL, endedSessions, get, messageOf, newId, rejection } from "./api.js";
+import { apiKey, hasSignedOut, PREFIX, recordSignOut, setApiKey } from "./preferences.js";
 import { href, replacePage } from "./router.js";
 import { Store } from "./store.js";
 
-/** @typedef {{identity?: Api.Identity, needsKey?: boolean, problem?: string, signOutUrl?: string | null}} Session */
+/** @typedef {{identity?: Api.Identity, needsKey?: boolean, problem?: string, isSignedOut?: boolean, signOutUrl?: string | null}} Session */
 
 const CA_COMMAND = "export TIMEBALL_CA_FILE=ca.pem  # unless the certificate is from a public CA";
 
@@ -13,6 +13,8 @@ const CA_COMMAND = "export TIMEBALL_CA_FILE=ca.pem  # unless the certificate is 
 const OWN_TASKS = ["timeball.command", "timeball.notify.mail", "timeball.notify.slack"];
 const requiresKey = document.documentElement.dataset.auth === "required";
 export const hasSignOn = document.documentElement.dataset.auth === "sso";
+/** Whether `timeball ui` adds its own key. The page can then neither end the access nor change it. */
+export const isKeyGiven = document.documentElement.dataset.auth === "given";
 /** The cluster's URLs, if `timeball ui` serves it. `BASE_URL` then has a secret: never show it. */
 export const proxiedUrls = document.documentElement.dataset.urls;
 
@@ -21,14 +23,21 @@ export const session = new Store(/** @type {Session} */ ({ needsKey: requiresKey
 /** A hidden tab sends no requests, and a key stays valid after signing out. So tabs tell each other. */
 const otherTabs = new BroadcastChannel(PREFIX);
 
-otherTabs.onmessage = ({ data: { name, problem } }) => {
-  if (name === session.value.identity?.key_name) endSession(problem);
+otherTabs.onmessage = ({ data: { name, problem, isSignOut } }) => {
+  if (isSignOut) showSignedOut();
+  else if (name === session.value.identity?.key_name) endSession(problem);
 };
 
+// A page gets no message while it is in the back/forward cache.
+addEventListener("pageshow", () => {
+  if (hasSignedOut()) showSignedOut();
+});
+
 rejection.subscribe((error) => {
-  const isExplained = apiKey() || error?.message.includes("sign-on");
+  const isExplained = apiKey() || isKeyGiven || error?.message.includes("sign-on");
   const problem = isExplained ? messageOf(error) : undefined;
-  endInOtherTabs(problem);
+  const name = session.value.identity?.key_name;
+  if (name) otherTabs.postMessage({ name, problem });
   endSession(problem);
 });
 
@@ -55,15 +64,16 @@ export async function signIn(key, remember) {
   await identify().catch((error) => endSession(messageOf(error)));
 }
 
+/** Ends the session of every tab at this address, whichever key it has. */
 export function signOut() {
-  endInOtherTabs();
-  endSession();
+  recordSignOut(newId());
+  otherTabs.postMessage({ name: session.value.identity?.key_name, isSignOut: true });
+  showSignedOut();
 }
 
-/** @param {string} [problem] */
-export function endInOtherTabs(problem) {
-  const name = session.value.identity?.key_name;
-  if (name) otherTabs.postMessage({ name, problem });
+function showSignedOut() {
+  endSession();
+  session.set({ ...session.value, isSignedOut: true });
 }
 
 /** @param {string} [problem] Why it has ended, unless the user has signed out. */

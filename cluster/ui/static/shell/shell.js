@@ -10,7 +10,6 @@ import { html } from "../lib/html.js";
 import { live, oldData, usePoll } from "../lib/polling.js";
 import { theme, zone } from "../lib/preferences.js";
 import { href, route } from "../lib/router.js";
-import { endInOtherTabs, signOut } from "../lib/session.js";
 import { useStore } from "../lib/store.js";
 import { dateTime } from "../lib/time.js";
 import {
@@ -22,6 +21,7 @@ import {
 } from "../vendor/preact-hooks.js";
 import { allowedSections, pageOf, SECTIONS } from "./sections.js";
 import { onShortcut, shortcutsDialog } from "./shortcuts.js";
+import { signOutControl } from "./sign-in.js";
 
 const OWN_SEARCH_BOX = [href(""), href("executions")];
 
@@ -156,7 +156,7 @@ function Settings({ identity }) {
   const isLive = useStore(live);
   useStore(theme);
   useStore(zone);
-  const { is_person, roles, queues, sign_out_url } = identity;
+  const { is_person, roles, queues } = identity;
   const grants = (is_person && identity.grants) || [{ role: roles.join(", "), queues }];
   const held = grants.map((one) =>
     one.queues.length ? `${one.role} in ${one.queues.join(", ")}` : one.role,
@@ -173,8 +173,7 @@ function Settings({ identity }) {
       identity.key_name !== null &&
       html`<div class="identity">
         <p><strong>${identity.key_name}</strong><small>${[...new Set(held)].join("; ")}</small></p>
-        ${!is_person && html`<button type="button" onClick=${signOut}>Sign out</button>`}
-        ${sign_out_url && html`<a class="button" href=${sign_out_url} onClick=${() => endInOtherTabs()}>Sign out</a>`}
+        ${signOutControl(identity)}
       </div>`
     }
   </div>`;
