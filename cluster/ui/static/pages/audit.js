@@ -87,7 +87,7 @@ export function AuditPage({ query }) {
     ${filterForm([
       field("Actor", "actor", actor),
       field("Action", "action", action, { placeholder: "cancel" }),
-      field("Target", "target", target, { placeholder: "id, name or limit's key" }),
+      field("Target", "target", target, { placeholder: "id, name or key" }),
       field("Queue", "queue", queue),
       field("Job", "job", job),
       field(`From (${zoneName()})`, "at_after", at_after, time),
