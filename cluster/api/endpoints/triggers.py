@@ -307,7 +307,7 @@ def _execution_ids(job_id: int, nominals: Sequence[int]) -> list[str]:
 
     `args` and `remove` edit the `args` of a task's call, or else the keys of the payload. Bytes and
     timestamps that an edit repeats as JSON keep their types, and a type hint stays while its value
-    has the same JSON type. An edit of over 64 KiB is stored as given. Named limits and the batch
+    fits that type. An edit of over 64 KiB is stored as given. Named limits and the batch
     key are derived again, and former sensitive values are hidden, as in an update. An edit that the
     declared task would refuse gets 400; a whole `payload` is not checked.
 
@@ -347,9 +347,10 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
     copy = copy_of(call, job, job.options, payload)
     warnings: list[str] = []
     is_edited = bool(body.args or body.remove) or body.payload is not msgspec.UNSET
+    if is_edited or job.payload != present.payload:  # the job has only its present tenant
+        copy = replace(copy, tenant=tenant_after_edit(services.state, present, payload) or None)
     if is_edited:
         limits, key, warnings = keys_after_edit(services.state, job, payload)
-        copy = replace(copy, tenant=tenant_after_edit(services.state, job, payload) or None)
         copy = replace(copy, limits=limits, batch=copy.batch and replace(copy.batch, key=key))
         payload, tags = after_edit(outline_of(marked_call(call, job)), payload, fields_of(copy))
         copy = replace(copy, payload=payload, tags=tags)

@@ -322,6 +322,23 @@ async def test_edit_gives_the_tenant_of_a_new_job_with_those_arguments(queue):
         assert await tenant_of(waiting) is None
 
 
+async def test_rerun_of_a_run_has_the_tenant_of_that_runs_arguments():
+    app = App("crm", tenant="org_id")
+
+    @app.task(name="work")
+    async def work(org_id: int) -> None: ...
+
+    async with VirtualCluster() as cluster, app.running():
+        client = cluster.client()
+        hourly = Every(interval_ms=3_600_000)
+        job = await client.put_job("s", schedule=hourly, payload=work.envelope(7), tenant=7)
+        run = await client.trigger_job(job.job_id)
+        await client.wait(run.execution_id)
+        await client.update_job(job.job_id, payload=work.envelope(8))
+        copy = await client.rerun(run.execution_id)
+        assert (await client.job(copy.job_id)).tenant == "7"
+
+
 async def test_reaction_rerun_and_continuation_keep_the_tenant():
     app = App("crm", tenant="org_id")
 
