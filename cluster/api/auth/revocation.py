@@ -10,7 +10,7 @@ keys are in use, that read is repeated in the background and no request waits fo
 import asyncio
 import math
 from functools import partial
-from typing import Protocol
+from typing import Final, Protocol
 
 from timeball.client.errors import TimeballError, Unavailable
 from timeball.cluster.api.auth.permissions import Principal
@@ -20,9 +20,9 @@ from timeball.cluster.raft.interface import Replica
 from timeball.cluster.runtime.idle import IdlePacer
 from timeball.cluster.runtime.timers import Handle
 
-MAX_AGE_S = 10.0
+MAX_AGE_S: Final = 10.0
 """The longest time for which any node can still honour a key after its revocation."""
-REFRESH_AGE_S = 2.0
+REFRESH_AGE_S: Final = 2.0
 
 CHECK_INTERVAL_S = 0.25
 """How soon a waiting request ends. It gets no data meanwhile: keys are also checked on delivery."""
