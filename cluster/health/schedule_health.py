@@ -19,6 +19,7 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.attempts import Attempt, Outcome
 from timeball.cluster.state.model.backfills import affects_health
 from timeball.cluster.state.model.latest_runs import active_run
+from timeball.cluster.state.model.no_runs import why_no_run
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
@@ -326,5 +327,6 @@ def _lost_run(job: Job, recurrence: Recurrence) -> str:
     if last is None:
         return ""
     if last.kind == OutcomeKind.MISSED:
-        return "Its last run was missed during an outage"
+        _, why = why_no_run(recurrence, last, last.last_ms)
+        return f"Its last run was missed. {why.removesuffix('.')}"
     return _LOST_RUNS.get(last.reason, "")

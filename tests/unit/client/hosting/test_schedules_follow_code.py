@@ -177,8 +177,11 @@ async def test_times_of_a_later_pause_are_not_explained_by_an_earlier_stop(shop)
     times = Cron("* * * * *", catch_up="none")
     await shop.work(shop.release(schedule=times), 1)
     await shop.work(shop.release(schedule=None), 7)
-    await shop.work(shop.release(schedule=times), 2)
     job_id = await shop.job_id()
+    async with shop.fleet(shop.release(schedule=times)):
+        await shop.cluster.advance(seconds=2)
+        assert "had left the code" in (await shop.api.explain_job(job_id)).health.cause
+        await shop.cluster.advance(2 * MINUTE)
     await shop.api.pause_job(job_id)
     await shop.cluster.advance(3 * MINUTE)
     await shop.api.resume_job(job_id, missed="catch_up")

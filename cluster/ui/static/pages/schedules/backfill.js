@@ -72,7 +72,7 @@ function Count({ job, zone, rangeOf }) {
       const values = [...new FormData(form)].map(([name, value]) => [name, `${value}`]);
       const { start, until, again } = rangeOf(Object.fromEntries(values));
       if (!start || !until) return "Enter a range to count its runs.";
-      const query = { start, until, again: again && "true" };
+      const query = { start, until, again: again ? "true" : null };
       return countText(await getCurrent(path`v1/jobs/${job.job_id}/backfill`, query));
     }
     function countSoon() {
