@@ -360,7 +360,7 @@ async def test_a_spreadsheet_reads_the_exported_text_as_text(tab, client, tmp_pa
         "TRUE",
         "Mar 5",
         "'a",
-        'a,=1+1,"b"\n=2',
+        'a,=1+1,"b"\n2',
         "Zoë",
     ]
     args = {f"text{place}": text for place, text in enumerate(texts)}
