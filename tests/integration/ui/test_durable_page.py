@@ -58,7 +58,7 @@ async def test_an_operator_follows_and_drives_a_durable_execution(open_tab, clus
     await expect(listed).to_contain_text("It waits for message 'approval'")
     await expect(listed.locator("time")).to_have_count(0)
     await listed.get_by_role("link").click()
-    await tab.shows("message “approval”, with no deadline")
+    await tab.shows("It waits for message 'approval'. To send it, use “Send message”")
     result = tab.page.locator(".card", has=tab.page.get_by_role("heading", name="Result"))
     await expect(result).to_contain_text("It has not finished yet.")
     await expect(tab.page.get_by_role("table", name="Unread messages")).to_contain_text(MARKUP)
