@@ -119,7 +119,7 @@ class JobFailed(ChildFailed):
 
     `error_type` is "ChildUnknown" if there is no such job, it has expired from the history or the
     worker's API key may not see it, and "Deadlock" if that job waits for this one. It is "NoRun"
-    if there is no such schedule, it has no time on that day, or it has skipped that time or ended.
+    if there is no such schedule, it has no time on that day, or it has ended without that run.
     """
 
     _SUBJECT = "the job of wait_for"

@@ -124,8 +124,8 @@ class DurableMethods(HasDurable):
 
         With `at`, `job` is a scheduled task or a schedule's name. The wait is then for the latest
         run of its last time on that date, in its time zone, or of exactly that datetime. That run
-        need not exist yet, but the wait fails once the schedule has left that time out. The result
-        is None if only the success is still known.
+        need not exist yet. A skipped time ends no wait, so use `timeout`. The result is None if
+        only the success is still known.
         """
         return self.start_durable().wait_for(name, job, at, blocking=False)
 

@@ -180,7 +180,6 @@ def _record_outcomes(store: Store, job: Job, recurrence: Recurrence, item: _Step
         )
         record_outcome(job, outcome, store.level, store.log_time_ms)
     store.recharge_schedule(job)
-    waiters.review_times(store, job)
 
 
 def _use_skips(recurrence: Recurrence, item: _Step) -> None:

@@ -1,7 +1,4 @@
-"""Says why a time of a schedule has had no run. Every page, command and wait shows this sentence.
-
-A failed wait stores it, and all nodes must store the same. So a new wording needs a feature level.
-"""
+"""Says why a time of a schedule has had no run. Every page and command shows this sentence."""
 
 from typing import Final
 

@@ -16,7 +16,7 @@ from timeball.cluster.schedule.explain import local_time
 from timeball.cluster.schedule.timetable import day_bounds, has_time, last_times
 from timeball.cluster.schedule.zones import zone
 from timeball.cluster.state.apply.durable import endings
-from timeball.cluster.state.model.awaited_times import REMEMBERED, outcome_of_skip, outcome_of_time
+from timeball.cluster.state.model.awaited_times import REMEMBERED, outcome_of_time
 from timeball.cluster.state.model.latest_runs import latest_run
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.run_facts import time_of
@@ -88,9 +88,7 @@ async def _find_run(call: ApiCall, job: Job, at: date | int, given: str) -> Foun
     present_ms = _time_in(recurrence.timetable, at)
     if present_ms is None:
         return _no_run(f"schedule {recurrence.name!r} has no time for {given}")
-    outcome = outcome_of_time(job, present_ms, has_time)
-    for one in earlier:
-        outcome = outcome or outcome_of_skip(one, present_ms, has_time)
+    outcome = outcome_of_time(job, present_ms)
     return _found(job, present_ms, present_ms, outcome if isinstance(outcome, Ending) else None)
 
 

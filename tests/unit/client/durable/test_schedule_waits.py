@@ -117,36 +117,22 @@ async def test_a_wait_gets_the_latest_run_of_a_day_that_is_run_again():
             assert await after.result() == f"2026-01-01 v{pipeline.version}"
 
 
-async def test_a_day_before_the_schedule_is_waited_for_until_it_is_backfilled():
+@pytest.mark.parametrize("how", ["before its creation", "skipped", "paused"])
+async def test_a_day_without_a_run_is_waited_for_until_it_is_backfilled(how):
     pipeline = Pipeline()
-    day = date(2025, 12, 20)
-    async with VirtualCluster(tasks=pipeline.app) as cluster:
-        job = await waiting(cluster, pipeline, day)
-        await cluster.advance(2 * DAY)
-        assert await job.state() != "succeeded"
-        await cluster.client().backfill_job(await job_id(cluster), start=day, until=day)
-        assert await job.result(wait=DAY) == f"{day} v1"
-
-
-@pytest.mark.parametrize("why", ["Skipped on request.", "The schedule was paused."])
-async def test_a_day_that_was_left_out_fails_its_waits_until_it_is_backfilled(why):
-    pipeline = Pipeline()
-    days = [date(2026, 1, day) for day in (1, 2, 3)]
+    day = date(2025, 12, 20) if how == "before its creation" else date(2026, 1, 1)
     async with VirtualCluster(tasks=pipeline.app) as cluster:
         client = cluster.client()
-        jobs = [await waiting(cluster, pipeline, day) for day in days]
+        job = await waiting(cluster, pipeline, day)
         rates = await job_id(cluster)
-        for _ in days:
-            await (client.pause_job if "paused" in why else client.skip_next)(rates)
-        await cluster.advance(3 * DAY)
+        if how != "before its creation":
+            await (client.skip_next if how == "skipped" else client.pause_job)(rates)
+        await cluster.advance(DAY)
         await client.resume_job(rates)
-        jobs += [await waiting(cluster, pipeline, day) for day in days]
-        for job in jobs:
-            result = await job.result(wait=DAY)
-            assert result.startswith(f"NoRun: that time has had no run. {why} Backfill it")
-        await client.backfill_job(rates, start=days[1], until=days[1])
-        job = await waiting(cluster, pipeline, days[1])
-        assert await job.result(wait=DAY) == f"{days[1]} v1"
+        await cluster.advance(DAY)
+        assert await job.state() != "succeeded"
+        await client.backfill_job(rates, start=day, until=day)
+        assert await job.result(wait=DAY) == f"{day} v1"
 
 
 async def test_a_wait_outlasts_a_pause_whose_day_is_caught_up():
@@ -163,17 +149,14 @@ async def test_days_from_before_a_schedule_has_moved_twice_keep_their_outcomes()
     releases = [Pipeline(queue=queue) for queue in ("default", "second", "third")]
     async with VirtualCluster() as cluster:
         async with Worker(cluster.client(), tasks=releases[0].app):
-            await cluster.advance(seconds=2)
-            await cluster.client().skip_next(await job_id(cluster))
             await cluster.advance(3 * DAY)
         async with Worker(cluster.client(), tasks=releases[1].app):
             await cluster.advance(2 * DAY)
         async with Worker(cluster.client(), tasks=releases[2].app):
             await cluster.advance(DAY)
             jobs = [await waiting(cluster, releases[2], date(2026, 1, day)) for day in range(1, 7)]
-            skipped, *ran = [await job.result(wait=DAY) for job in jobs]
-    assert "Skipped on request." in skipped
-    assert ran == [f"2026-01-0{day} v1" for day in range(2, 7)]
+            ran = [await job.result(wait=DAY) for job in jobs]
+    assert ran == [f"2026-01-0{day} v1" for day in range(1, 7)]
 
 
 async def test_a_time_limit_ends_the_wait():
