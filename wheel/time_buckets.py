@@ -72,7 +72,8 @@ class TimeBuckets[T: Hashable]:
         """Create an empty set whose buckets are `width_ms` milliseconds wide."""
         assert width_ms >= 1
         self._width_ms = width_ms
-        self._count = 0
+        self.count = 0
+        """The number of items. The interpreter reads it much faster than it calls `len`."""
         # The most recently used multi-item bucket (empty if it was removed). The next item usually
         # belongs to it too.
         self._latest = 0
@@ -88,7 +89,7 @@ class TimeBuckets[T: Hashable]:
         return self._width_ms
 
     def __len__(self) -> int:
-        return self._count
+        return self.count
 
     def start_of(self, due_ms: int) -> int:
         """The start of the bucket to which `due_ms` belongs."""
@@ -105,7 +106,7 @@ class TimeBuckets[T: Hashable]:
                 return
         elif not self._add_single(number, item):
             return
-        self._count += 1
+        self.count += 1
 
     def _cache_group(self, number: int) -> bool:
         """Cache the bucket if it is in `groups`, and return whether it is."""
@@ -149,7 +150,7 @@ class TimeBuckets[T: Hashable]:
             if span is None or number not in span.singles or span.singles[number] != item:
                 return False
             self._remove_bucket(number)
-        self._count -= 1
+        self.count -= 1
         return True
 
     def _remove_bucket(self, number: int) -> None:

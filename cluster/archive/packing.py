@@ -17,7 +17,6 @@ from typing import Any, Final
 import msgspec
 from librt.strings import BytesWriter, write_i16_be, write_i64_be, write_i64_le
 from msgspec.structs import replace
-from mypy_extensions import i16
 
 from timeball.cluster.archive import rows
 from timeball.cluster.archive.storage.contents import decode_body
@@ -43,11 +42,11 @@ _SUCCEEDED: Final = ExecutionState.SUCCEEDED
 _ATTEMPT_SUCCEEDED: Final = Outcome.SUCCEEDED
 _ACTIVE: Final = JobState.ACTIVE
 _COMPLETED: Final = JobState.COMPLETED
-_INT_64: Final = 0xD3
-_BIN_16: Final = 0xC5
-_STR_16: Final = 0xDA
+_HEADS: Final[dict[type, bytes]] = {int: b"\xd3", bytes: b"\xc5", str: b"\xda"}
+"""MessagePack's int 64, bin 16 and str 16. These decode like the shortest forms, and fit any value
+of a hole. So the template has the head, and `Packer.add` writes only the rest."""
 # MessagePack never uses 0xC1 as a type, but a value may contain these bytes; see `learn`.
-_HOLE: Final[Any] = msgspec.Raw(b"\xc1hole\xc1")
+_HOLE: Final = b"\xc1hole\xc1"
 _HOLES: Final = 21
 _LIMITS_HOLE: Final = 10
 """The place of the additional hole of a job that has limits. That of a schedule follows it."""
@@ -94,7 +93,7 @@ class Template:
         else:
             body = rows.as_body((replace(job, execution=execution), None))
         whole = _with_holes(replace(row, body=body), _ROW_HOLES)
-        parts = rows.encode(whole).split(bytes(_HOLE))
+        parts = rows.encode(whole).split(_HOLE)
         holes = _HOLES + int(has_limits) + int(row.recurring) + int(has_tenant)
         if len(parts) == holes + 1:  # or one of its values looks like a hole
             self.before_limits = parts.pop(_LIMITS_HOLE) if has_limits else None
@@ -107,7 +106,11 @@ class Template:
 
 
 def _with_holes(record: Any, names: str) -> Any:
-    return replace(record, **dict.fromkeys(names.split(), _HOLE))
+    holes: dict[str, msgspec.Raw] = {}
+    for name in names.split():
+        head = _HEADS.get(type(getattr(record, name)), b"")
+        holes[name] = msgspec.Raw(head + _HOLE)
+    return replace(record, **holes)
 
 
 class Templates:
@@ -218,16 +221,26 @@ class Packer:
         parts = template.parts
         lag = lag_ms(execution, attempt)
         duration = duration_ms(attempt)
-        _write_int(out, parts[0], self._position + self._count)
-        _write_int(out, parts[1], job.id)
-        _write_int(out, parts[2], execution.nominal_ms)
-        _write_int(out, parts[3], execution.finished_ms)
-        _write_int(out, parts[4], lag)
-        _write_int(out, parts[5], duration)
-        _write_int(out, parts[6], job.id)
-        _write_sized(out, parts[7], _BIN_16, job.payload)
-        _write_int(out, parts[8], job.created_ms)
-        _write_sized(out, parts[9], _STR_16, job.partition_key.encode())
+        # A helper for a part and its number would cost an interpreted node 18 calls for each row.
+        out.write(parts[0])
+        write_i64_be(out, self._position + self._count)
+        out.write(parts[1])
+        write_i64_be(out, job.id)
+        out.write(parts[2])
+        write_i64_be(out, execution.nominal_ms)
+        out.write(parts[3])
+        write_i64_be(out, execution.finished_ms)
+        out.write(parts[4])
+        write_i64_be(out, lag)
+        out.write(parts[5])
+        write_i64_be(out, duration)
+
+        out.write(parts[6])
+        write_i64_be(out, job.id)
+        _write_sized(out, parts[7], job.payload)
+        out.write(parts[8])
+        write_i64_be(out, job.created_ms)
+        _write_sized(out, parts[9], job.partition_key.encode())
         if template.before_limits is not None:
             out.write(template.before_limits)
             out.write(rows.encode(job.options.limits))
@@ -235,21 +248,33 @@ class Packer:
             out.write(parts[22])
             out.write(rows.encode(schedule))
             if template.before_tenant is not None:
-                _write_sized(out, template.before_tenant, _STR_16, job.tenant.encode())
-        _write_int(out, parts[10], job.id)
-        _write_int(out, parts[11], execution.nominal_ms)
-        _write_int(out, parts[12], execution.due_ms)
-        _write_int(out, parts[13], execution.sequence)
-        _write_int(out, parts[14], attempt.token)
-        _write_int(out, parts[15], execution.finished_ms)
-        _write_sized(out, parts[16], _BIN_16, execution.result)
-        _write_int(out, parts[17], attempt.token)
-        _write_int(out, parts[18], attempt.claimed_ms)
-        _write_int(out, parts[19], attempt.started_ms)
-        _write_int(out, parts[20], attempt.finished_ms)
+                _write_sized(out, template.before_tenant, job.tenant.encode())
+
+        out.write(parts[10])
+        write_i64_be(out, job.id)
+        out.write(parts[11])
+        write_i64_be(out, execution.nominal_ms)
+        out.write(parts[12])
+        write_i64_be(out, execution.due_ms)
+        out.write(parts[13])
+        write_i64_be(out, execution.sequence)
+        out.write(parts[14])
+        write_i64_be(out, attempt.token)
+        out.write(parts[15])
+        write_i64_be(out, execution.finished_ms)
+        _write_sized(out, parts[16], execution.result)
+
+        out.write(parts[17])
+        write_i64_be(out, attempt.token)
+        out.write(parts[18])
+        write_i64_be(out, attempt.claimed_ms)
+        out.write(parts[19])
+        write_i64_be(out, attempt.started_ms)
+        out.write(parts[20])
+        write_i64_be(out, attempt.finished_ms)
         # The execution of a one-shot job is a part of that job, and so precedes its tenant.
         if template.before_tenant is not None and schedule is None:
-            _write_sized(out, template.before_tenant, _STR_16, job.tenant.encode())
+            _write_sized(out, template.before_tenant, job.tenant.encode())
         out.write(parts[21])
         write_i64_le(self._jobs, job.id)
         if template is not self._template:
@@ -284,15 +309,7 @@ def duration_ms(last: Attempt) -> int:
     return max(0, last.finished_ms - (last.started_ms or last.claimed_ms))
 
 
-def _write_int(out: BytesWriter, before: bytes, value: int) -> None:
+def _write_sized(out: BytesWriter, before: bytes, value: bytes) -> None:
     out.write(before)
-    # The widest form decodes like the shortest, and needs no test of the value.
-    out.append(_INT_64)
-    write_i64_be(out, value)
-
-
-def _write_sized(out: BytesWriter, before: bytes, kind: int, value: bytes) -> None:
-    out.write(before)
-    out.append(kind)
-    write_i16_be(out, i16(len(value)))
+    write_i16_be(out, len(value))
     out.write(value)

@@ -146,6 +146,23 @@ class ChangeListener:
 class Store:
     """The whole replicated state."""
 
+    # Without slots, the interpreter takes its slow path for an object with over 30 attributes.
+    __slots__ = (
+        "_next_job", "_next_occurrence", "_next_token", "_options", "_timetables", "api_keys",
+        "applied_index", "audit", "bulk_actions", "catch_up_us", "claims", "cluster_paused_ms",
+        "compaction", "configured", "configured_names", "counters", "dead", "dead_bytes",
+        "deadlines", "debounced", "declaration_changes", "declarations", "deleted_runs",
+        "draining_versions", "dump", "durable", "ended_schedules", "ended_workflows", "erasures",
+        "events", "finished", "finished_bytes", "full_in_archive", "identities", "instructed",
+        "instructions", "jobs", "key_costs", "keys", "last_backup_ms", "leased", "level", "limits",
+        "log_time_ms", "memory", "names", "no_longer_finished", "notification_rules", "outbox",
+        "owed_bytes", "owed_reactions", "packed", "parked", "paused", "paused_by_hand",
+        "paused_tenants", "pending", "policies", "queue_names", "queues", "receipts",
+        "reconfigured", "recurring", "requests", "retrying", "roster_changes", "rounds", "scope",
+        "served", "settings", "staged_letter", "start_windows", "store_uses", "tenant_counts",
+        "timetables", "touched", "worker_profiles", "workflows",
+    )  # fmt: skip
+
     def __init__(self) -> None:
         self.settings = ClusterSettings()
         self.level = FIRST_LEVEL
@@ -319,9 +336,9 @@ class Store:
         # All jobs of a queue then share one string, in place of a decoded copy each.
         job.queue = counts.name
         self.jobs.add(job)
-        self.plan(job)
         recurrence = job.recurrence
         if recurrence is not None and not recurrence.ended:
+            self.plan(job)
             self.recharge_schedule(job)
             self.recurring.add(job)
             if recurrence.name:
@@ -557,7 +574,7 @@ class Store:
     @property
     def backlog(self) -> int:
         """What `max_pending` limits: scheduled executions, and steps that workflows hold."""
-        return len(self.pending) + self.packed.count + self.workflows.held
+        return self.pending.count + self.packed.count + self.workflows.held
 
     def number_occurrence(self) -> int:
         """Allocate a sequence number for an occurrence of a recurring job.

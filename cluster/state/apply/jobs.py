@@ -258,9 +258,7 @@ def create(
     if key and _lacks_room_for_key(store, new):
         return Created(CreateStatus.WINDOWS_FULL, 0, 0, queue=new.queue)
     nominal_ms = _nominal_ms(store, first_ms, delay_ms)
-    job = _add_job(
-        store, fields, settings=settings, nominal_ms=nominal_ms, name=name, size=size, record=record
-    )
+    job = _add_job(store, fields, settings, nominal_ms, name, size, record)
     return Created(_CREATED, job.id, nominal_ms)
 
 
@@ -507,20 +505,22 @@ def _add_job(
     ) = fields
     options = settings.options
     due_ms = nominal_ms
+    # By position, because keywords cost time in an object that is built for every job.
     job = Job(
-        id=store.number_job(),
-        queue=queue,
-        payload=payload,
-        created_ms=store.log_time_ms,
-        retry=settings.policy,
-        priority=priority,
-        partition_key=partition_key,
-        timeout_ms=timeout_ms,
-        idempotency_key=key,
+        store.number_job(),
+        queue,
+        payload,
+        store.log_time_ms,
+        settings.policy,
+        priority,
+        partition_key,
+        timeout_ms,
+        key,
         # A one-shot job needs no collection: its execution replaces this shared placeholder.
-        executions=NO_EXECUTIONS if timetable is None else Runs(),
-        options=options,
-        tenant=tenant,
+        NO_EXECUTIONS if timetable is None else Runs(),
+        None,  # recurrence
+        options,
+        tenant,
     )
     job.size = size
     if timetable is not None:
@@ -537,7 +537,7 @@ def _add_job(
     store.add_job(job)
     if record is None:
         # Job ids rise in log order, so jobs with equal due times go in the order of their creation.
-        add_execution(store, job, nominal_ms=nominal_ms, due_ms=due_ms, sequence=job.id)
+        add_execution(store, job, nominal_ms, due_ms, job.id)
     # A repair of log time must know whether the due time was computed from a wrong log time.
     if (first_ms or delay_ms) and timetable is None and store.level >= feature_levels.TIME_REPAIR:
         job.delay_ms = AT_INSTANT if first_ms else delay_ms

@@ -75,6 +75,7 @@ _RUNNING: Final = ExecutionState.RUNNING
 _DONE: Final = ExecutionState.SUCCEEDED
 _SUCCEED: Final = TransitionEvent.SUCCEED
 _LEASED_EVENT: Final = EventKind.LEASED
+_LEASED_STATE: Final[int] = int(ExecutionState.LEASED)
 _OPEN: Final = Outcome.OPEN
 _SUCCEEDED: Final = Outcome.SUCCEEDED
 _ACCEPTED: Final = ItemResult.ACCEPTED
@@ -127,16 +128,7 @@ def claim(store: Store, operation: Claim) -> list[int]:
         if is_draining and pins.is_new_work(store.execution(job, nominal_ms), operation.tasks):
             leased = False  # the leader may have bound the claim before its version began to drain
         else:
-            leased = _lease(
-                store,
-                job_id=job,
-                nominal_ms=nominal_ms,
-                token=token,
-                worker=worker,
-                lease_ms=lease_ms,
-                operation=operation,
-                reserve=reserve,
-            )
+            leased = _lease(store, job, nominal_ms, token, worker, lease_ms, operation, reserve)
         tokens.append(token if leased else 0)
         token += 1
     granted = tokens if all(tokens) else [one for one in tokens if one]
@@ -214,31 +206,18 @@ def _lease(
     # otherwise be retried for ever.
     execution.attempts_used += 1
     number = 1 if execution.tries is None else execution.latest.number + 1
-    attempt = Attempt(
-        token=token,
-        worker=worker,
-        lease_ms=lease_ms,
-        claimed_ms=claimed_ms,
-        number=number,
-        reserved=reserve,
-    )
+    # Here and for the event by position, because keywords cost an interpreted node time.
+    attempt = Attempt(token, worker, lease_ms, claimed_ms, number, reserve)
     if execution.tries is None:
         execution.tries = attempt  # a single attempt needs no tuple
     else:
         _append_attempt(store, execution, attempt)
     if options is not NO_OPTIONS and options.pin:
         pins.begin(store, execution, operation.offered)
+    queue = execution.job.queue
+    due_ms = execution.due_ms
     store.events.add(
-        what=_LEASED_EVENT,
-        state=1,  # the number of `ExecutionState.LEASED`
-        queue=execution.job.queue,
-        job_id=job_id,
-        nominal_ms=nominal_ms,
-        token=token,
-        number=number,
-        due_ms=execution.due_ms,
-        who=worker,
-        why="",
+        _LEASED_EVENT, _LEASED_STATE, queue, job_id, nominal_ms, token, number, due_ms, worker, ""
     )
     return True
 

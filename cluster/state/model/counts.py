@@ -36,7 +36,7 @@ def discard_from(groups: dict[Any, Any], key: object, member: object) -> None:
         remove_from(groups, key, member)
 
 
-@dataclass
+@dataclass(slots=True)
 class QueueCounts:
     """A queue's current counts and its totals.
 
@@ -125,7 +125,7 @@ class ConfiguredQueue:
         return self.meter is not None and self.meter.window is not None
 
 
-@dataclass
+@dataclass(slots=True)
 class Counters:
     """Totals since the start of the log, equal on every node. Snapshots store them by position."""
 

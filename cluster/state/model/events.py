@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 from librt.strings import BytesWriter, read_i32_le, read_i64_le, write_i32_le, write_i64_le
-from mypy_extensions import i32, i64
+from mypy_extensions import i32
 
 from timeball.cluster.state.model.attempts import Attempt
 from timeball.cluster.state.model.records import (
@@ -120,9 +120,9 @@ class EventBatch:
         self._step_queues: dict[int, tuple[str, ...]] = {}
         """For each recurring job that has steps, their queues. For a bulk move, its target."""
         self._queue = ""
-        self._queue_place: i64 = 0
+        self._queue_place: i32 = 0
         self._who = ""
-        self._who_place: i64 = 0
+        self._who_place: i32 = 0
         self.cancelled_leases: list[tuple[str, str, int]] = []
         """The worker, queue and token of each. Not part of the packed form."""
         self.replied: list[tuple[int, int, str]] = []
@@ -174,12 +174,12 @@ class EventBatch:
         if queue is not self._queue:
             self._queue_place = self._place_of(queue)
             self._queue = queue
-        write_i32_le(written, i32(self._queue_place))
+        write_i32_le(written, self._queue_place)
         if who is not self._who:
             self._who_place = self._place_of(who) if who else 0
             self._who = who
-        write_i32_le(written, i32(self._who_place))
-        write_i32_le(written, i32(self._place_of(why)) if why else 0)
+        write_i32_le(written, self._who_place)
+        write_i32_le(written, self._place_of(why) if why else 0)
 
     def note_task(self, job: Job) -> None:
         """Record the task, or the queues of the steps, of a job with an event in this batch."""
@@ -201,7 +201,7 @@ class EventBatch:
         """Return the task of a job that has an event in this batch; "" if it has none."""
         return self._texts[self._tasks.get(job_id, 0)]
 
-    def _place_of(self, text: str) -> i64:
+    def _place_of(self, text: str) -> i32:
         place = self._places.get(text)
         if place is None:
             place = self._places[text] = len(self._texts)

@@ -296,7 +296,7 @@ class Runs:
         return 1 if self._second is None else 2
 
     def __bool__(self) -> bool:
-        return len(self) > 0
+        return self._first is not None or bool(self._many)
 
     def __iter__(self) -> Iterator[int]:
         """Iterate over the nominal times."""

@@ -119,21 +119,13 @@ TERMINAL: Final = frozenset(
 """States in which no report is accepted. A dead execution may still be replayed."""
 
 
-_EVENTS: Final = len(TransitionEvent)
-_STATES: Final = len(ExecutionState)
-
-
-def _place(source: int, event: int, target: int) -> int:
-    return (source * _EVENTS + event) * _STATES + target
-
-
-def _legal() -> list[bool]:
-    """Flatten the table into the list that `move` indexes."""
-    # `move` runs several times per execution, and a compiled list index is cheaper than hashing
-    # enums. Guards are only documentation: the callers check them.
-    legal = [False] * (_STATES * _EVENTS * _STATES)
+def _legal() -> list[list[list[bool]]]:
+    """Return whether the table has a row, by its source, event and target."""
+    # `move` runs several times per execution, and indexing is cheaper than hashing enums. Guards
+    # are only documentation: the callers check them.
+    legal = [[[False for _ in ExecutionState] for _ in TransitionEvent] for _ in ExecutionState]
     for row in TRANSITIONS:
-        legal[_place(row.source, row.event, row.target)] = True
+        legal[row.source][row.event][row.target] = True
     return legal
 
 
@@ -148,6 +140,6 @@ class IllegalTransitionError(RuntimeError):
 def move(execution: Execution, event: TransitionEvent, target: ExecutionState) -> None:
     """Set the state of `execution`; raises `IllegalTransitionError` if the table forbids it."""
     source = execution.state
-    if not _LEGAL[_place(source, event, target)]:
+    if not _LEGAL[source][event][target]:
         raise IllegalTransitionError(f"{event.name} may not move {source.name} to {target.name}")
     execution.state = target
