@@ -84,7 +84,9 @@ async def test_times_of_a_stop_are_explained_after_the_schedule_has_returned(adm
     await answer.to_contain_text("It was missed. The schedule had left the code.")
     table = admin.page.get_by_role("table", name="Recent runs")
     await expect(table).to_contain_text("had left the code")
-    await expect(admin.page.locator("main")).not_to_contain_text(re.compile("no leader|paused|during an outage"))
+    await expect(admin.page.locator("main")).not_to_contain_text(
+        re.compile("no leader|paused|during an outage")
+    )
     assert await admin.serious_findings() == []
 
 
