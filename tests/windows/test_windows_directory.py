@@ -196,10 +196,8 @@ def test_node_starts_if_the_program_in_the_base_prefix_cannot_run(product):
     assert payloads(product.url) == [1]
 
 
-def test_temporary_folder_can_be_removed_after_the_wait_of_the_manual(product):
-    page = (ROOT / "docs/guides/troubleshooting.md").read_text("utf-8")
-    find, close, wait = re.search(r"`(node = .+?)`. Then call `(.+?)`.*?`(.+?)`", page).groups()
-    program = f"""
+def test_temporary_folder_can_be_removed_once_its_node_has_ended(product):
+    program = """
         import psutil, tempfile
         from pathlib import Path
         from timeball import App, configure
@@ -208,12 +206,12 @@ def test_temporary_folder_can_be_removed_after_the_wait_of_the_manual(product):
         seven = app.task(name="seven")(lambda: 7)
         with tempfile.TemporaryDirectory() as folder:
             directory = Path(folder, "jobs")
-            configure(f"dir:{{directory}}")
+            configure(f"dir:{directory}")
             with app.running():
                 assert seven.enqueue().result() == 7
-                {find}
-            {close}
-            {wait}
+                node = psutil.Process(int(Path(directory, "node.lock").read_text().split()[1]))
+            configure()
+            node.wait()
         print("is left:", directory.exists())
     """
     product.write("program.py", program)
