@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from timeball.client.errors import Conflict, InvalidRequest
 from timeball.cluster.history.letter_records import read_archived
+from timeball.cluster.history.lookups import earlier_jobs
 from timeball.cluster.history.past_runs import past_runs
 from timeball.cluster.schedule.timetable import (
     day_bounds,
@@ -40,12 +41,30 @@ _MAY_HAVE_RUN: Final = (
 )
 
 
+class RunId(NamedTuple):
+    """A run of the schedule. One from before a move has an earlier job."""
+
+    nominal_ms: int
+    job_id: int
+
+
 class Plan(NamedTuple):
-    """What to propose, the nominal times of the runs that stand, and a warning or ""."""
+    """What to propose, the runs that stand, and a warning or ""."""
 
     operation: BackfillJob
-    existing: list[int]
+    existing: list[RunId]
     warning: str
+
+
+class _Past(NamedTuple):
+    """What is known of some times of a schedule."""
+
+    latest: dict[int, tuple[int, LatestRun]]
+    """The job and the latest run of each time that has had one."""
+    possible: set[int]
+    """The other times that may have had one."""
+    taken: set[int]
+    """The nominal times of repeats that an edit has made times of the schedule."""
 
 
 def times_between(
@@ -84,23 +103,21 @@ async def plan_backfill(
 ) -> Plan:
     """Plan a backfill of sorted times of the job's present timetable. Raises `TimetableError`."""
     version = job.version  # the job may change while the archive is read
-    own_runs = await _own_runs(call, job, times)
-    latest = {time_ms: _latest(job, time_ms, own_runs.get(time_ms)) for time_ms in times}
-    ran, possible = past_runs(job, [x for x in times if latest[x] is None and x not in own_runs])
+    past = await _past_with_moves(call, job, times)
+    possible = past.possible
     has_repeats = call.services.state.level >= REPEATS
     missing: list[int] = []
     repeated: list[int] = []
-    existing: list[int] = []
-    for time_ms, run in latest.items():
-        if run is not None:
+    existing: list[RunId] = []
+    for time_ms in times:
+        if time_ms in past.latest:
+            job_id, run = past.latest[time_ms]
             is_cancelled = has_repeats and run.state is ExecutionState.CANCELLED
             if is_cancelled or (again and run.state in TERMINAL):
                 repeated.append(time_ms)
             else:
-                existing.append(run.nominal_ms)
-        elif time_ms in ran and not again:
-            existing.append(time_ms)
-        elif time_ms in ran or (again and time_ms in possible) or _is_taken(own_runs, time_ms):
+                existing.append(RunId(run.nominal_ms, job_id))
+        elif (again and time_ms in possible) or time_ms in past.taken:
             repeated.append(time_ms)
         else:
             missing.append(time_ms)
@@ -129,6 +146,37 @@ async def plan_backfill(
     return Plan(operation, existing, warning)
 
 
+async def _past_with_moves(call: ScopedCall, job: Job, times: list[int]) -> _Past:
+    """Also look in the jobs from which the schedule has moved. The newest job's run counts."""
+    jobs = [job, *await earlier_jobs(call, job, times[0])] if times else [job]
+    oldest = jobs[-1]
+    assert oldest.recurrence is not None
+    latest: dict[int, tuple[int, LatestRun]] = {}
+    possible: set[int] = set()
+    if oldest.recurrence.moved_from:  # from a job that is no longer known
+        possible.update(time_ms for time_ms in times if time_ms <= oldest.created_ms)
+    for one in reversed(jobs):
+        past = await _past_of(call, one, times, is_earlier=one is not job)
+        latest |= past.latest
+        possible |= past.possible
+    return _Past(latest, possible - latest.keys(), past.taken)
+
+
+async def _past_of(call: ScopedCall, job: Job, times: list[int], *, is_earlier: bool) -> _Past:
+    assert job.timetable is not None
+    own_runs = await _own_runs(call, job, times)
+    runs = {time_ms: _latest(job, time_ms, own_runs.get(time_ms)) for time_ms in times}
+    unknown = [x for x in times if runs[x] is None and x not in own_runs]
+    if is_earlier:  # the move may have changed the times too
+        unknown = [x for x in unknown if has_time(job.timetable, x)]
+    ran, possible = past_runs(job, unknown)
+    # How these have ended is not known, so they are left alone like a success.
+    runs |= {time_ms: LatestRun(time_ms, ExecutionState.SUCCEEDED) for time_ms in ran}
+    latest = {time_ms: (job.id, run) for time_ms, run in runs.items() if run is not None}
+    taken = {time_ms for time_ms, run in own_runs.items() if time_of(run) != time_ms}
+    return _Past(latest, possible, taken)
+
+
 async def _own_runs(call: ScopedCall, job: Job, times: list[int]) -> dict[int, Execution]:
     """Return the executions that have these nominal times.
 
@@ -154,11 +202,6 @@ def _latest(job: Job, time_ms: int, own: Execution | None) -> LatestRun | None:
     if latest is None or latest == (time_ms, own.state):
         return None if was_skipped(own) else LatestRun(time_ms, own.state)
     return latest
-
-
-def _is_taken(own_runs: dict[int, Execution], time_ms: int) -> bool:
-    """Return whether an edit has made the nominal time of a repeat a time of the schedule."""
-    return time_ms in own_runs and time_of(own_runs[time_ms]) != time_ms
 
 
 def _free_ids(call: ScopedCall, job: Job, recurrence: Recurrence, after_ms: int) -> Iterator[int]:

@@ -1,6 +1,5 @@
 """Endpoints that run a job again or outside its schedule: trigger, backfill and rerun."""
 
-from collections.abc import Sequence
 from contextlib import suppress
 from datetime import date
 from typing import Any
@@ -50,7 +49,7 @@ from timeball.cluster.api.parsing.task_calls import check_edit, keys_after_edit,
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.views.jobs import marked_call, render_policy, render_settings
 from timeball.cluster.api.writes.admin import Write
-from timeball.cluster.history.backfill_plan import Plan, plan_backfill, times_between
+from timeball.cluster.history.backfill_plan import Plan, RunId, plan_backfill, times_between
 from timeball.cluster.history.lookups import (
     find_execution,
     find_job,
@@ -211,26 +210,31 @@ async def backfill_job(call: ApiCall) -> messages.JobBackfilled:
     if body.again or body.at_once:
         services.require_level(feature_levels.REPEATS, "a backfill with `again` or `at_once`")
     write = Write(call, Backfilled)
+    existing: list[RunId] = []
     # Backfills take turns, so that each finds the executions of those before it.
     async with services.backfill_lock:
-        filled = await write.run(lambda: _backfill(call, write, start, until))
+        filled = await write.run(lambda: _backfill(call, write, start, until, existing))
     job_id = parse_job_id(request)
     if filled.status not in (ChangeStatus.CHANGED, ChangeStatus.UNCHANGED):
         raise change_error(
             Changed(filled.status), request, call.job(job_id), state=call.services.state
         )
+    existing += [RunId(nominal_ms, job_id) for nominal_ms in filled.existing]
     return messages.JobBackfilled(
         job_id=str(job_id),
-        created=_execution_ids(job_id, filled.created),
-        existing=_execution_ids(job_id, filled.existing),
+        created=[encode_execution_id(str(job_id), nominal_ms) for nominal_ms in filled.created],
+        existing=[encode_execution_id(str(x.job_id), x.nominal_ms) for x in sorted(existing)],
         warnings=[*warnings_for(body), *write.context.splitlines()],
     )
 
 
 async def _backfill(
-    call: ApiCall, write: Write[Backfilled], start: date | int, until: date | int
+    call: ApiCall, write: Write[Backfilled], start: date | int, until: date | int, left: list[RunId]
 ) -> Backfilled:
-    """Propose the range's nominal times, computing them again if the job changes meanwhile."""
+    """Propose the range's nominal times, computing them again if the job changes meanwhile.
+
+    The runs that the plan leaves alone are added to `left`.
+    """
     body: messages.BackfillRequest = call.body()
     for _ in range(BACKFILL_TRIES):
         job = await call.find_job()
@@ -240,7 +244,8 @@ async def _backfill(
         write.context = plan.warning
         filled = await write.propose(plan.operation)
         if filled.status is not ChangeStatus.OTHER_VERSION:
-            return replace(filled, existing=sorted([*filled.existing, *plan.existing]))
+            left += plan.existing
+            return filled
     detail = f"job {job.id} was changed during each of {BACKFILL_TRIES} attempts: retry later"
     raise Overloaded(detail, retry_after_ms=RETRY_MS)
 
@@ -290,10 +295,6 @@ async def _plan(
     except TimetableError as error:
         detail = f"the schedule of job {job.id} cannot be evaluated ({error}): update the job"
         raise Conflict(detail) from error
-
-
-def _execution_ids(job_id: int, nominals: Sequence[int]) -> list[str]:
-    return [encode_execution_id(str(job_id), nominal_ms) for nominal_ms in nominals]
 
 
 @endpoints.post(

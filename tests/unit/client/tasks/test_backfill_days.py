@@ -23,11 +23,12 @@ def january(day: int) -> date:
 class Nightly:
     """A schedule at 00:30 in Berlin, which is the day before in UTC. `days` lists its runs."""
 
-    def __init__(self, cluster, **options):
-        self.cluster, self.client = cluster, cluster.client()
+    def __init__(self, cluster, queue="default", cron="30 0 * * *", **options):
+        self.cluster, self.client, self.queue = cluster, cluster.client(), queue
         self.days, self.keys, self.broken, self.previous = [], set(), set(), {}
+        schedule = Cron(cron, "Europe/Berlin", **options)
 
-        @App("etl").task(name="nightly", schedule=Cron("30 0 * * *", "Europe/Berlin", **options))
+        @App("etl").task(name="nightly", queue=queue, schedule=schedule)
         async def nightly() -> None:
             run = current_execution()
             day = run.scheduled_at_local.day
@@ -43,7 +44,7 @@ class Nightly:
         self.worker = Worker(self.cluster.client(), tasks=[self.task])
         await self.worker.__aenter__()
         await self.cluster.advance(seconds=1)
-        self.id = (await self.client.job_by_name("default.nightly")).job_id
+        self.id = (await self.client.job_by_name(f"{self.queue}.nightly")).job_id
         return self
 
     async def __aexit__(self, *error):
@@ -96,6 +97,45 @@ async def test_again_repeats_each_ended_day_with_a_new_key_and_its_own_period(ti
         assert len(nightly.keys) == 19 + 3
         await timeball_cluster.advance(days=1)
         assert nightly.previous == before | {15: before[14] + DAY, 30: before[29] + DAY}
+
+
+@pytest.mark.parametrize("days_later", [0, 3])
+async def test_days_that_ran_before_the_schedule_moved_do_not_run_again(
+    timeball_cluster, days_later
+):
+    async with Nightly(timeball_cluster) as first:
+        await timeball_cluster.advance(days=2)
+        assert await first.backfill(9, 9) == [9]
+    async with Nightly(timeball_cluster, "second") as second:
+        await timeball_cluster.advance(days=1)
+    async with Nightly(timeball_cluster, "third") as third:
+        await timeball_cluster.advance(days=1 + days_later)
+        filled = await third.task.abackfill(january(11), january(14))
+        assert (filled.created, filled.warnings) == ([], [])
+        runs = [await third.client.execution(one) for one in filled.existing]
+        assert [one.job_id for one in runs] == [first.id, first.id, second.id, third.id]
+        assert await third.backfill(8, 14) == [8, 10]
+        assert await third.backfill(11, 11, again=True) == [11]
+        assert first.keys.isdisjoint(third.keys)
+        assert await third.backfill(8, 14) == []
+
+
+async def test_times_that_a_move_has_added_have_not_run(timeball_cluster):
+    async with Nightly(timeball_cluster):
+        await timeball_cluster.advance(days=20)
+    async with Nightly(timeball_cluster, "second", "30 1 * * *") as moved:
+        await timeball_cluster.advance(hours=1)
+        assert await moved.backfill(13, 14) == [13, 14]
+
+
+async def test_backfill_warns_if_the_job_from_before_a_move_is_forgotten(timeball_cluster):
+    async with Nightly(timeball_cluster):
+        await timeball_cluster.advance(days=2)
+    async with Nightly(timeball_cluster, "second") as moved:
+        await timeball_cluster.advance(days=45)
+        filled = await moved.task.abackfill(january(11), january(14))
+        assert len(filled.created) == 2
+        assert "2 of the times from" in filled.warnings[0]
 
 
 async def test_active_day_gets_no_second_run(timeball_cluster):
