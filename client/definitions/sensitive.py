@@ -123,6 +123,12 @@ class Masker:
             done = max(done, end)
         return "".join([*parts, text[done:]]) if parts else text
 
+    def mask_whole(self, text: str) -> str:
+        """Mask only whole values, in a text that was not cut and must stay usable as data."""
+        for secret in sorted(self._masked, key=len, reverse=True):
+            text = text.replace(secret, MASK)
+        return text
+
     def is_in(self, text: str, *, is_cut: bool = False) -> bool:
         """Return whether a text has a whole value, or was cut after the start of one."""
         ends = tuple(text[at:] for at in range(len(text) - _LONG_CHARS + 1)) if is_cut else ()

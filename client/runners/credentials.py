@@ -22,8 +22,8 @@ _MIN_CREDENTIAL_CHARS = 8
 _SCHEME = re.compile(r"^\w+ (?=\S+$)")
 """The start of `Bearer TOKEN`."""
 _URL = re.compile(r"\b\w+://[^\s'\"]+")
-_PATH_TOKEN = re.compile(r"[\w:-]{20,}")
-"""The secret part of an incoming webhook's path, such as Slack's."""
+_PATH_TOKEN = re.compile(r"(?=.*[A-Z0-9])[\w:-]{20,}")
+"""The secret part of an incoming webhook's path, such as Slack's. Lower-case words are a name."""
 _PLAIN_WORD = re.compile(r"[a-z]{,15}")
 
 
@@ -61,8 +61,10 @@ def command_masker(command: str, variables: Mapping[str, str]) -> Masker:
 
 def _credentials(pairs: Iterable[tuple[str, str]]) -> Iterator[str]:
     for name, value in pairs:
-        if len(value) >= _MIN_CREDENTIAL_CHARS and _CREDENTIAL_NAME.search(name):
-            yield _SCHEME.sub("", value)
+        if _CREDENTIAL_NAME.search(name):
+            secret = _SCHEME.sub("", value)
+            if len(secret) >= _MIN_CREDENTIAL_CHARS:
+                yield secret
 
 
 def _masker(secrets: Iterable[str]) -> Masker:

@@ -83,6 +83,23 @@ async def test_result_of_a_webhook_loses_only_its_credentials():
     assert result == data | {"url": "/x?token=***", "authorization": "Bearer ***"}
 
 
+async def test_result_of_a_webhook_keeps_what_only_begins_like_a_credential():
+    # All tokens of one issuer begin alike.
+    start = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9.eyJ"
+    data = {"download": f"https://a.test/report?token={start}1cmwiOjF9.c2ln", "log": "eyJhbGci..."}
+    target = f"/export?token={start}yb2xlIjoxfQ.b3du"
+    assert await post(response(200, json.dumps(data)), target) == data
+
+
+async def test_result_of_a_webhook_keeps_a_word_that_is_too_short_for_a_credential(monkeypatch):
+    monkeypatch.setitem(HEADERS, "Authorization", "Bearer test")
+    assert await post(response(200, '{"mode": "test"}')) == {"mode": "test"}
+
+
+async def test_cut_result_of_a_webhook_has_no_start_of_a_credential():
+    assert "zq" not in await post(response(200, "x" * (MAX_OUTPUT_BYTES - 8) + "zq-token-zq"))
+
+
 @pytest.mark.parametrize("url", ["htps://a/?token=zq", "https://a/?token=zq#b"])
 def test_refusal_of_a_url_does_not_quote_it(url):
     with pytest.raises(ValueError, match="URL") as raised:
@@ -101,6 +118,14 @@ async def test_error_and_output_of_a_command_have_no_credentials(monkeypatch):
     for text in (str(raised.value), run.output.text()):
         assert "https://a.test/hooks/***?day=2026-01-05&api_key=***" in text
         assert "postgres://ann:***@db/shop *** europe-west 123456789" in text
+
+
+async def test_output_of_a_command_keeps_the_long_names_in_urls():
+    variables = {"REPOSITORY": "https://a.test/acme/billing-reconciliation-service"}
+    url = "https://a.test/api/generate_monthly_invoices"
+    command = f"echo 'no /srv/billing-reconciliation-service/x for {url}' >&2; exit 1"
+    with pytest.raises(CommandFailed, match=f"/srv/billing-reconciliation-service/x for {url}"):
+        await CommandRunner(command, extra_env=variables)(context())
 
 
 @pytest.mark.parametrize("kept", [MAX_QUOTED_CHARACTERS, MAX_ATTEMPT_OUTPUT])
