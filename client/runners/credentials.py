@@ -7,7 +7,7 @@ webhook is masked broadly. Results and logs must stay usable, so they lose only 
 import html
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from urllib.parse import unquote
 
 from yarl import URL
 
@@ -21,7 +21,14 @@ _MIN_CREDENTIAL_CHARS = 8
 """A shorter value is a switch, as in `REQUIRE_TOKEN=true`."""
 _SCHEME = re.compile(r"^\w+ (?=\S+$)")
 """The start of `Bearer TOKEN`."""
-_URL = re.compile(r"\b\w+://[^\s'\"]+")
+_URL = re.compile(
+    r"""\b (?P<scheme> \w+ ) ://
+    (?=  # a list of URLs may have no spaces, so a match must not use up the next one
+    (?: [^\s'"/?:]* : (?P<password> [^\s'"/?]* ) @ )?
+    [^\s'"/?]* (?P<path> [^\s'"?#]* ) \?? (?P<query> [^\s'"#]* ) )""",
+    re.VERBOSE,
+)
+"""The library's parser refuses the URLs of many databases, such as one with several hosts."""
 _PATH_TOKEN = re.compile(r"(?=.*[A-Z0-9])[\w:-]{20,}")
 """The secret part of an incoming webhook's path, such as Slack's. Lower-case words are a name."""
 _PLAIN_WORD = re.compile(r"[a-z]{,15}")
@@ -50,12 +57,14 @@ def webhook_result_masker(url: URL, headers: Mapping[str, str]) -> Masker:
 def command_masker(command: str, variables: Mapping[str, str]) -> Masker:
     """Mask the credentials among the variables, and in the URLs that they or the command have."""
     pairs = list(variables.items())
-    for text in _URL.findall(" ".join([command, *variables.values()])):
-        with suppress(ValueError):
-            url = URL(text)
-            pairs += [("password", url.password or ""), *url.query.items()]
-            if url.scheme in ("http", "https"):
-                pairs += [("token", part) for part in url.parts if _PATH_TOKEN.fullmatch(part)]
+    for url in _URL.finditer(" ".join([command, *variables.values()])):
+        found = [("password", url["password"] or "")]
+        for parameter in url["query"].split("&"):
+            name, _, value = parameter.partition("=")
+            found.append((name, value))
+        if url["scheme"] in ("http", "https"):
+            found += [("token", x) for x in url["path"].split("/") if _PATH_TOKEN.fullmatch(x)]
+        pairs += found + [(name, unquote(value)) for name, value in found]
     return _masker(_credentials(pairs))
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import html
 import json
+import re
 from urllib.parse import quote
 
 import pytest
@@ -118,6 +119,22 @@ async def test_error_and_output_of_a_command_have_no_credentials(monkeypatch):
     for text in (str(raised.value), run.output.text()):
         assert "https://a.test/hooks/***?day=2026-01-05&api_key=***" in text
         assert "postgres://ann:***@db/shop *** europe-west 123456789" in text
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "mongodb://ann:zq-login-zq@db1:27017,db2:27017/shop",
+        "amqp://mq1/shop;amqp://ann:zq-login-zq@mq2/shop",
+        "postgres://ann:zq-[login]-zq@db/shop",
+        "postgres://ann:zq%2flogin%2fzq@db/shop",
+        "postgres://db1:5432,db2:5432/shop?user=ann&password=zq%2flogin%2fzq",
+    ],
+)
+async def test_output_of_a_command_has_no_password_of_a_url_that_is_not_for_the_web(url):
+    run = context()
+    await CommandRunner('echo "$DATABASE_URL"', extra_env={"DATABASE_URL": url})(run)
+    assert run.output.text().strip() == re.sub(r"zq.*zq", "***", url)
 
 
 async def test_output_of_a_command_keeps_the_long_names_in_urls():
