@@ -69,8 +69,7 @@ class LimitsSection(ConfigSection, frozen=True):
     idempotency_max_window_ms: Annotated[int, Meta(ge=1_000, le=366 * 86_400_000)] = 30 * 86_400_000
     """The longest window that a request may set."""
     idempotency_keys: Annotated[int, Meta(ge=1, le=100_000_000)] = 1_000_000
-    """Number of keys with a window to keep while the cluster is below feature level 23. From that
-    level on, every key lasts for its window, and only the memory budget limits them."""
+    """Has no effect: only the memory budget limits the keys that have a window."""
     idempotency_keys_held: Annotated[int, Meta(ge=1, le=100_000_000)] = 1_000_000
     """Maximum number of keys held until their job ends. Further creates with such a key get 429."""
     claim_memory_ms: Annotated[int, Meta(ge=1_000, le=3_600_000)] = 60_000

@@ -21,7 +21,6 @@ _JOB = re.compile(r"-?(?:@[a-z]+|[0-9*~][^ \t]*[ \t]+[0-9*~])", re.IGNORECASE)
 _OPTIONS = re.compile(r"(?:-[nq][ \t]+(?=[^ \t]))*")
 """They switch off mail after a success, and the log line."""
 _QUOTED_OR_COMMENT = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^\\"])*"|`[^`]*`|(?<![^ \t])#.*""")
-_BACKGROUND = re.compile(r"(?<![&<>|])&(?![&>])")
 _URL_END = re.compile(r"://\S*\Z")
 _NOT_UTF8 = re.compile("[\udc80-\udcff]")
 _HEADER = re.compile(r"#[\s*]*(?:m\s+h\s+dom\s+mon\s+dow\s+)?user(?:-name)?\s+command\b")
@@ -71,9 +70,9 @@ def read_crontab(source: str, text: str, *, system: bool | None) -> Crontab:
     """
     reader = _Reader(source, system)
     problems = []
-    for number, line, is_joined in _lines(text):
+    for number, line in _lines(text):
         try:
-            reader.read(number, line, is_joined)
+            reader.read(number, line)
         except ValueError as error:
             problems.append(f"{source}:{number}: {error}")
     # The user column is judged from all lines together, so a file with invalid lines is not judged.
@@ -82,18 +81,18 @@ def read_crontab(source: str, text: str, *, system: bool | None) -> Crontab:
     return reader.crontab
 
 
-def _lines(text: str) -> list[tuple[int, str, bool]]:
+def _lines(text: str) -> list[tuple[int, str]]:
     """Number the lines. One that is invalid alone continues a line that ends in a backslash."""
-    lines: list[tuple[int, str, bool]] = []
+    lines: list[tuple[int, str]] = []
     # Cron ends a line only at "\n". `splitlines` would also split a command at other characters.
     for number, whole in enumerate(text.split("\n"), start=1):
         line = whole.lstrip(_BLANKS)
-        start, previous, _ = lines[-1] if lines else (0, "", False)
+        start, previous = lines[-1] if lines else (0, "")
         is_valid = not line or line[0] == "#" or _VARIABLE.fullmatch(line) or _JOB.match(line)
         if previous.endswith("\\") and not previous.startswith("#") and not is_valid:
-            lines[-1] = (start, previous[:-1] + whole, True)
+            lines[-1] = (start, previous[:-1] + whole)
         else:
-            lines.append((number, line, False))
+            lines.append((number, line))
     return lines
 
 
@@ -128,15 +127,13 @@ class _Reader:
         self._has_header = False
         self._first_words: list[tuple[int, str, Likelihood]] = []
 
-    def read(self, number: int, line: str, is_joined: bool) -> None:
+    def read(self, number: int, line: str) -> None:
         """Read one line without leading blanks. Raises ValueError."""
         self._line = number
         if not line.strip() or line.startswith("#"):
             self._has_header |= bool(_HEADER.match(line))
             return
         line = _without_legacy_comment(line)
-        if is_joined:
-            self._warn("the line continues after its backslash, as in busybox")
         if variable := _VARIABLE.fullmatch(line):
             self._set(variable[1].strip("\"'"), _unquoted(variable[2].rstrip(_BLANKS)))
         elif (entry := _ENTRY.fullmatch(line)) and line[0] in "0123456789*@-~":
@@ -159,7 +156,7 @@ class _Reader:
                 raise ValueError(f"RANDOM_DELAY: expected a number of minutes, got {value!r}")
             self._jitter_ms = int(value) * 60_000
         elif name in ("LOGNAME", "USER"):
-            self._warn(f"{name} is ignored, as in cron: it is always the job's user")
+            self._warn(f"{name} is ignored: it is always the user that runs the job")
         else:
             self._env[name] = value
         # MAILTO and MAILFROM stay in the environment, from which `crontab_mail` makes its rules.
@@ -171,9 +168,9 @@ class _Reader:
         elif name == "TZ":
             self._warn("TZ applies to the commands only; set CRON_TZ to move the schedules")
         elif name != name.upper() and name.upper() in _SPECIAL:
-            self._warn(f"{name} is an ordinary variable, as in cron; did you mean {name.upper()}?")
+            self._warn(f"{name} is an ordinary variable; did you mean {name.upper()}?")
         elif re.search(r"\$[{A-Za-z_]|(?:^|:)~/|[ \t]#", value):
-            self._warn(f"{name} is taken literally, as in cron: $, ~ and # have no meaning there")
+            self._warn(f"{name} is taken literally, also its $, ~ or #; write the value in full")
 
     def _add(self, expression: str, rest: str) -> None:
         if expression == "@reboot":
@@ -223,17 +220,9 @@ class _Reader:
         code = _QUOTED_OR_COMMENT.sub("_", command)
         is_cut = re.search(r"""['"`]|\$\([^)]*\Z|\+_?\Z""", code) or _URL_END.search(command)
         if stdin and is_cut:
-            self._warn(
-                "the command ends at the first %, as in cronie and Debian's cron; write \\% for a"
-                " percent sign"
-            )
+            self._warn("the command ends at the first %; write \\% for a percent sign")
         if "\\\\" in command:
-            self._warn("a double backslash is kept, as in cronie; some other crons make it one")
-        if _BACKGROUND.search(code) and not re.search(r"\bwait\b", code):
-            self._warn(
-                "& starts work in the background, as in cron, and the run succeeds even if that"
-                " work fails; remove the & to record its outcome"
-            )
+            self._warn("a double backslash is kept, whereas some crons make it a single one")
         return command, stdin
 
     def check_user_column(self) -> list[str]:

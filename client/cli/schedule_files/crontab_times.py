@@ -1,7 +1,7 @@
 """Rewrites the time fields that cronie, Debian's cron or busybox accept but the cluster rejects.
 
-Everything else is passed on unchanged, also what is invalid: the cluster explains that. Where the
-crons disagree with each other or with the cluster, there is a warning.
+Everything else is passed on unchanged, also what is invalid: the cluster explains that. A field
+gets a warning if it does not mean what it seems to, or had other times under Debian's cron.
 """
 
 import re
@@ -103,7 +103,7 @@ class _FieldReader:
         items = []
         for item in given.split(","):
             if junk := _WITH_JUNK.fullmatch(item):
-                self._warn(f"{given} is read only up to {junk[1]}, as in Debian's cron")
+                self._warn(f"{given} is read only up to {junk[1]}; correct the rest")
             items.append(self._read(junk[1] if junk else item))
             if junk:
                 break
@@ -142,14 +142,12 @@ class _FieldReader:
             last = field.high
         values = [*range(first, last + 1)]
         if first > last:
-            self._warn(f"{item} wraps around, as in busybox; Debian's cron never runs it")
+            self._warn(f"{item} wraps around and will run, although Debian's cron never runs it")
             top, bottom = {_WEEKDAY: (6, 0), _DAY: (31, 0)}.get(field, (field.high, field.low))
             if first > top:  # Sunday as 7, which must not come again as 0
                 values = [first, *range(bottom + 1, last + 1)]
             else:
                 values = [*range(first, top + 1), *range(bottom, last + 1)]
-        elif found["first"] and found["step"] and not found["last"]:
-            self._warn(f"{item} is read as {first}-{last}/{step}; busybox runs it only at {first}")
         # With such a step, only the first value is left.
         # The cluster's parser rejects it, so the item is rewritten below.
         too_long = step > max(1, len(values) - 1)
@@ -158,8 +156,8 @@ class _FieldReader:
             cycle = 7 if field is _WEEKDAY else field.high - field.low + 1
             if step > cycle or (found["last"] and first < last):
                 self._warn(
-                    f"{item} means only {values[0]}, as in cron: a step does not continue past the"
-                    " end of its range"
+                    f"{item} means only {values[0]}: a step does not continue past the end of"
+                    " its range"
                 )
             # A leading * decides how the day fields combine.
             if field is _WEEKDAY and not found["first"]:
@@ -185,5 +183,4 @@ class _FieldReader:
             raise ValueError(item)
         # The seed is the line's command. Unlike `hash`, a CRC is the same in every process.
         value = first + zlib.crc32(f"{field.name} {self._seed}".encode()) % (last - first + 1)
-        self._warn(f"{item} has become {value}; cronie chooses again whenever it loads the file")
         return str(value), [value]

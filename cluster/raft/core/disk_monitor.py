@@ -108,7 +108,8 @@ class DiskMonitor:
         space = self.space
         if space.room == before:
             return
-        _logger.warning(
+        _logger.log(
+            logging.INFO if space.room == "plenty" else logging.WARNING,
             "node %s: disk space is now %s (%d bytes free)",
             engine.name,
             space.room,

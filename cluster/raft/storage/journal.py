@@ -443,7 +443,7 @@ class Journal:
             raise Corrupted(
                 segment.path, f"it is empty, though it held entries up to {acked_index}"
             )
-        _logger.warning("%s: deleted a journal segment that was never completed", segment.path)
+        _logger.info("%s: deleted a journal segment that was never completed", segment.path)
         self.cut_bytes += segment.file.size
         self._segments.pop()
         self._remove_segment(segment)

@@ -15,8 +15,12 @@ from timeball.cluster.dev.local_cluster import free_ports
 
 YIELDS = "leaves its jobs to the newer worker"
 TASKS = """
-import os, time
+import logging, os, time
 from timeball import App
+
+if "LOG_INFO" in os.environ:
+    logging.basicConfig()
+    logging.getLogger("timeball.worker").setLevel("INFO")
 
 app = App(os.environ.get("APP", "shop"))
 
@@ -127,6 +131,7 @@ def wait_for_workers(product, version, number):
 @pytest.mark.parametrize("kind", RELOADERS)
 def test_only_the_saved_code_runs_under_a_reloader(product, jobs, kind):
     command, files, workers = RELOADERS[kind]
+    product.variables["LOG_INFO"] = "1"
     for name, text in files.items():
         product.write(name, text)
     server = product.start(*command.format(port=free_ports(1)[0]).split())
@@ -168,6 +173,7 @@ def start_child(parent, variable="CHILD 1"):
 
 
 def test_parent_yields_only_while_its_child_runs_newer_code(product, jobs, tmp_path):
+    product.variables["LOG_INFO"] = "1"
     (temporary := tmp_path / "temporary").mkdir()
     product.variables["TMPDIR"] = str(temporary)
     parent = start_parent(product)

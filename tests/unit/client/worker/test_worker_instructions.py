@@ -54,9 +54,13 @@ def test_quiet_worker_polls_rarely_and_claims_again_when_resumed(kit, caplog) ->
             at = [seen.at for seen in peer.to(CLAIMS)]
             assert [round(after - before) for before, after in pairwise(at[:4])] == [2, 2, 2]
 
+    caplog.set_level("INFO", "timeball.worker")
     kit.run(scenario())
-    said = [record.message for record in caplog.records]
-    assert said == ["worker w received instruction: quiet", "worker w received instruction: resume"]
+    said = [(each.levelname, each.message) for each in caplog.records if "instruction" in each.msg]
+    assert said == [
+        ("INFO", "worker w received instruction: quiet"),
+        ("INFO", "worker w received instruction: resume"),
+    ]
 
 
 def test_quiet_worker_finishes_its_running_jobs(kit) -> None:

@@ -186,6 +186,7 @@ async def test_node_that_was_alone_ignores_its_own_clock_step_once_it_has_peers(
 
 @virtual
 async def test_removed_node_stops_with_its_own_exit_code_and_never_starts_again(growing, caplog):
+    caplog.set_level("INFO", "timeball")
     async with growing() as nodes:
         leader, leaving, _ = await roles(nodes)
         await nodes.client().remove_member(leaving)
