@@ -48,7 +48,7 @@ _CANCELLED: Final = ExecutionState.CANCELLED
 _SKIPPED: Final = ExecutionState.SKIPPED
 
 _HOLDER: Final = "by the latest token"
-_LATE: Final = "by the latest token, late: lease ended, not claimed since"
+_LATE: Final = "late"
 _RETRY: Final = "attempts left"
 _EXHAUSTED: Final = "no attempts left, or not retryable"
 _CANCEL_ASKED: Final = "cancel was requested"
