@@ -33,7 +33,7 @@ HTTP = ("--http", "http://127.0.0.1:1/")
         ((*EXEC, "--lease", "10ms"), "--lease"),
         ((*EXEC, "--url", "nowhere"), "--url"),
         ((*HTTP, "--kill-grace", "1s"), "--kill-grace requires --exec"),
-        (("--http", "ftp://a/b"), "not an http or https URL: 'ftp://a/b'"),
+        (("--http", "ftp://a/b"), "not an http or https URL: it must begin with"),
         (("--http", "http://127.0.0.1:99999"), "--http: the URL has an invalid host or port"),
         ((*HTTP, "--fatal", "503"), "got 503"),
         ((*HTTP, "--header", "Secret"), "expected a header in the form 'Name: value'"),

@@ -105,7 +105,7 @@ async def test_archived_runs_of_a_schedule_are_listed_and_explained_once_each(hi
 
     await client.replay([ran[-1]])
     await nodes.finish()
-    past[-1] = replace(past[-1], state="succeeded", reason="")
+    past[-1] = replace(past[-1], state="succeeded", reason="", detail="")
     assert (await client.explain_job(job, limit=100)).past == past
     await client.cancel(job)
     await nodes.run(10, queue="other")
