@@ -257,3 +257,15 @@ async def test_runs_that_cannot_suspend_are_replayed_until_the_time_is_up(client
     await work(client, program("wait"))
     found = await report(client, release(busy), max_ms=900)
     assert (found.sampled[0].replayed_runs, found.findings) == (2, [])
+
+
+@pytest.mark.parametrize("number", [0, 1, 4_095])
+async def test_replay_tells_a_number_from_the_fencing_token(client, number):
+    async def order(amount: int):
+        run = current_execution()
+        await run.checkpoint("charge", charge, amount)
+        await run.checkpoint("save", charge, run.token)
+        await run.receive("paid")
+
+    await started(client, release(order), number)
+    assert not await findings(client, release(order))
