@@ -9,6 +9,8 @@ from support.archive.durable_runs import Run
 from support.raft_harness import virtual
 from support.sim.checks.sizes import check_sizes
 from timeball.client import Every, Retry
+from timeball.client.messages import CheckpointWrite
+from timeball.cluster.api.endpoints.durable import awaited
 from timeball.cluster.health.done_by import is_undone
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.feature_levels import AWAITED_TIMES
@@ -158,3 +160,38 @@ async def test_an_extreme_date_harms_nothing(history_nodes, at):
     assert (await run.write("rates", "call", awaited_schedule="rates", at=at)).verdict == "accepted"
     await asyncio.sleep(0.1)
     assert (await client.execution(run.id)).state in ("leased", "running")
+
+
+@virtual
+async def test_a_poll_of_a_stored_wait_looks_nothing_up(history_nodes, monkeypatch):
+    client, times = await with_schedule(history_nodes())
+    lookups, find_time = [], awaited.find_time
+    monkeypatch.setattr(awaited, "find_time", lambda *args: lookups.append(1) or find_time(*args))
+    run = await Run.start(client)
+    for verdict in ("accepted", "duplicate", "duplicate"):
+        for time in times:
+            written = await run.write(time, "call", awaited_schedule="rates", at=time)
+            assert (written.verdict, written.checkpoint.status) == (verdict, "pending")
+    assert len(lookups) == len(times)
+
+
+@virtual
+async def test_a_wait_that_is_dropped_during_its_poll_is_begun_again(history_nodes, monkeypatch):
+    client, times = await with_schedule(history_nodes())
+    run = await Run.start(client)
+    poll, new = [
+        CheckpointWrite(*run.hold, time, "call", awaited_schedule="rates", at=time)
+        for time in times[:2]
+    ]
+    await client.write_checkpoints([poll])
+    find_time = awaited.find_time
+
+    async def drop_and_find(*args):
+        await run.write("other", drop=[poll.name])
+        return await find_time(*args)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(awaited, "find_time", drop_and_find)
+        results = await client.write_checkpoints([poll, new])
+    assert [each.status for each in results] == [503, 200]
+    assert (await client.write_checkpoints([poll]))[0].verdict == "accepted"
