@@ -24,8 +24,7 @@ must not outlive their request."""
 _CREDENTIALS: Final = re.compile(rb"\r\nAuthorization: (Bearer [!-~]{1,256})(?=\r\n)")
 _MAX_CACHED_HEADERS: Final = 32
 """Far enough below the parser's limit to leave room for the credentials."""
-_FIRST_VISIBLE: Final = 0x21
-_LAST_VISIBLE: Final = 0x7E
+_match_visible: Final = re.compile(rb"[!-~]+").fullmatch
 
 
 class CachedHead:
@@ -129,6 +128,4 @@ def split_credentials(data: bytes) -> tuple[bytes, str]:
 
 def _is_plain_value(value: bytes) -> bool:
     """Return whether a header value is visible ASCII, which no parser could read differently."""
-    return 0 < len(value) <= MAX_CACHED_BYTES and all(
-        _FIRST_VISIBLE <= value[at] <= _LAST_VISIBLE for at in range(len(value))
-    )
+    return len(value) <= MAX_CACHED_BYTES and _match_visible(value) is not None

@@ -6,8 +6,6 @@ from collections.abc import AsyncGenerator, Callable
 from http import HTTPStatus
 from typing import Final, Literal
 
-from librt.strings import StringWriter
-
 Format = Literal["json", "msgpack"]
 """The two encodings of every message."""
 # Requests share these two, and cached headers too. Replace such a dict rather than change it.
@@ -131,31 +129,20 @@ def render_head(request: Request, response: Response, common_lines: str, keep_al
 
     A stream to a client that does not accept chunks ends with the connection.
     """
-    # This runs for every response, and mypyc compiles the writer's calls to plain C.
-    head = StringWriter()
-    head.write(_STATUS_LINES.get(response.status) or f"HTTP/1.1 {response.status} \r\n")
-    head.write(common_lines)
+    head = _STATUS_LINES.get(response.status) or f"HTTP/1.1 {response.status} \r\n"
+    head += common_lines
     if response.content_type:
-        _write_header(head, "Content-Type", response.content_type)
-        head.write(_VARY)
+        head += f"Content-Type: {response.content_type}\r\n{_VARY}"
     if not keep_alive:
-        _write_header(head, "Connection", "close")
+        head += "Connection: close\r\n"
     elif request.headers.get("connection", "").lower() == "keep-alive":
-        _write_header(head, "Connection", "keep-alive")  # HTTP/1.0 clients need this
+        head += "Connection: keep-alive\r\n"  # HTTP/1.0 clients need this
     if response.stream is not None:
         if request.accepts_chunked:
-            _write_header(head, "Transfer-Encoding", "chunked")
+            head += "Transfer-Encoding: chunked\r\n"
     elif response.status not in _WITHOUT_LENGTH:
-        _write_header(head, "Content-Length", str(len(response.body)))
+        head += f"Content-Length: {len(response.body)}\r\n"
     for name, value in response.headers.items():
         assert value.isprintable(), "no header may smuggle in another one"
-        _write_header(head, name, value)
-    head.write("\r\n")
-    return head.getvalue().encode()
-
-
-def _write_header(head: StringWriter, name: str, value: str) -> None:
-    head.write(name)
-    head.write(": ")
-    head.write(value)
-    head.write("\r\n")
+        head += f"{name}: {value}\r\n"
+    return f"{head}\r\n".encode()
