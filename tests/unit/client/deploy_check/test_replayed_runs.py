@@ -263,8 +263,8 @@ async def test_runs_that_cannot_suspend_are_replayed_until_the_time_is_up(client
 async def test_replay_tells_a_number_from_the_fencing_token(client, number):
     async def order(amount: int):
         run = current_execution()
-        await run.checkpoint("charge", charge, amount)
-        await run.checkpoint("save", charge, run.token)
+        await run.checkpoint("round", int, amount)
+        await run.checkpoint("save", charge, amount, run.token)
         await run.receive("paid")
 
     await started(client, release(order), number)
