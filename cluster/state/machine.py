@@ -91,6 +91,7 @@ from timeball.cluster.state.indexes.named_limits import Obstacle
 from timeball.cluster.state.indexes.packed_jobs import Line
 from timeball.cluster.state.indexes.packed_keys import ended_among
 from timeball.cluster.state.model.events import NO_EVENTS, EventBatch
+from timeball.cluster.state.model.long_lines import forget_order
 from timeball.cluster.state.model.records import Execution, Job, RunDetails
 from timeball.cluster.state.model.sizes import Usage
 from timeball.cluster.state.model.workflows import Workflow
@@ -676,6 +677,7 @@ class StateMachine(StateReader):
         """Move a scheduled execution. This is safe only without peers and without a journal."""
         self._store.discard_pending(execution)
         execution.due_ms = due_ms
+        forget_order(execution.job)
         self._store.add_pending(execution)
 
     def digest(self) -> str:

@@ -11,6 +11,7 @@ from timeball.cluster.state.apply import notification_counts, packing, reactions
 from timeball.cluster.state.apply.durable import endings, idle, replies, successors, tables, waiters
 from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.indexes.key_holders import DeadHold
+from timeball.cluster.state.model import long_lines
 from timeball.cluster.state.model.backfills import (
     add_live,
     affects_health,
@@ -151,6 +152,8 @@ def lease_execution(store: Store, execution: Execution, token: int) -> None:
     if recurrence is not None and execution.tries is None:
         if recurrence.backfills is not None:
             note_first_lease(recurrence.backfills, execution)
+        if recurrence.long_line is not None:
+            long_lines.note_first_lease(recurrence.long_line, execution)
         if store.level >= PREVIOUS_SUCCESS:
             begin_run(recurrence, execution)
     if execution.table is not None:  # it may have been suspended, or have kept its key

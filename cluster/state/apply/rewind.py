@@ -24,6 +24,7 @@ from timeball.cluster.state.apply.rewind_timetables import (
 )
 from timeball.cluster.state.indexes.deadlines import counts_from_ms
 from timeball.cluster.state.indexes.dedup import DedupCache
+from timeball.cluster.state.model.long_lines import forget_order
 from timeball.cluster.state.model.records import AT_INSTANT, Execution, ExecutionState, Job
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.operations import RewindLogTime
@@ -88,6 +89,7 @@ def _rewind_execution(store: Store, execution: Execution, from_ms: int) -> None:
             store.add_pending(execution)
             store.touched.append(execution)
         execution.due_ms = due_ms
+        forget_order(job)
     options = job.options
     next_ms = max(execution.due_ms, now_ms)
     if delay_ms >= 0 and execution.suspended and not execution.token:

@@ -9,6 +9,7 @@ and idempotency key. `run_facts.time_of` returns the time of either.
 
 from bisect import bisect_left, insort
 
+from timeball.cluster.state.model import long_lines
 from timeball.cluster.state.model.records import (
     Backfills,
     EndedRun,
@@ -43,6 +44,8 @@ def add_live(recurrence: Recurrence, run: Execution) -> None:
     elif recurrence.backfills is not None:
         recurrence.backfills.others[run.nominal_ms] = run
     recurrence.live.add(run)
+    if recurrence.long_line is not None:
+        long_lines.add_run(recurrence.long_line, run)
 
 
 def note_first_lease(backfills: Backfills, run: Execution) -> None:
@@ -55,6 +58,10 @@ def note_first_lease(backfills: Backfills, run: Execution) -> None:
 def remove_live(recurrence: Recurrence, run: Execution) -> None:
     """Undo `add_live`."""
     recurrence.live.remove(run)
+    if recurrence.long_line is not None:
+        long_lines.remove_run(recurrence.long_line, run)
+        if len(recurrence.live) <= long_lines.LONG:
+            recurrence.long_line = None
     backfills = recurrence.backfills
     if backfills is None:
         return

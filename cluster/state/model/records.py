@@ -483,6 +483,19 @@ class Backfills:
         return backfills
 
 
+@mypyc_attr(acyclic=True)
+class LongLine:
+    """A schedule's unfinished runs that are not backfilled; see `model.long_lines`."""
+
+    __slots__ = ("begun", "waiting")
+
+    def __init__(self) -> None:
+        self.begun: dict[int, Execution] = {}
+        """Those that have had a lease or hold their key, by nominal time."""
+        self.waiting: list[Execution] = []
+        """The others, in the order of their turns."""
+
+
 RecurrenceRecord: Any = layout(
     __name__,
     "RecurrenceRecord",
@@ -577,6 +590,7 @@ class Recurrence:
         "allows_overlap",
         "has_zone",
         "live",
+        "long_line",
         "offset_ms",
         "rounds",
         "size",
@@ -623,6 +637,7 @@ class Recurrence:
         """The nominal time of the latest triggered run, or repeat."""
         self.live = Runs()
         """Executions that have not ended; derived from the records."""
+        self.long_line: LongLine | None = None
         self.rounds = NO_ROUNDS
         """The jobs of its name that have runs to finish or to come; see `indexes.rounds`."""
         self.history: list[OccurrenceOutcome] = _EMPTY_LIST

@@ -20,6 +20,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from timeball.cluster.state.model.expiry import EXPIRED
+from timeball.cluster.state.model.long_lines import LONG, front_of
 from timeball.cluster.state.model.records import (
     Backfills,
     Execution,
@@ -59,7 +60,8 @@ def waits(execution: Execution, level: int) -> bool:
             return False
     if len(recurrence.live) <= 1 and not shares_line(recurrence, level):
         return False
-    return any(is_ahead(other, execution, level) for other in line_of(execution.job, level))
+    front = line_of(execution.job, level, only_front=True)
+    return any(is_ahead(other, execution, level) for other in front)
 
 
 def own_line_of(run: Execution) -> Backfills | None:
@@ -104,14 +106,24 @@ def blockers_of(waiting: Execution, level: int) -> list[Execution]:
     return [] if first is None else [first]
 
 
-def runs_in_line(recurrence: Recurrence, level: int) -> Iterable[Execution]:
-    """Return a job's runs in its schedule's line. The first waiting backfill stands for all."""
+def runs_in_line(
+    recurrence: Recurrence, level: int, *, only_front: bool = False
+) -> Iterable[Execution]:
+    """Return a job's runs in its schedule's line. The first waiting backfill stands for all.
+
+    With `only_front`, it may also leave out other runs that have not begun and are not the first.
+    """
     backfills = recurrence.backfills
-    if backfills is None or level < YIELDING_BACKFILLS:
+    if backfills is None:
+        is_long = only_front and len(recurrence.live) > LONG
+        return front_of(recurrence) if is_long else recurrence.live.values()
+    if level < YIELDING_BACKFILLS:
         return recurrence.live.values()
+    is_long = only_front and len(backfills.others) > LONG
+    others: Iterable[Execution] = front_of(recurrence) if is_long else backfills.others.values()
     if backfills.at_once:
-        return backfills.others.values()
-    return [*backfills.begun.values(), *backfills.others.values(), *backfills.waiting[:1]]
+        return others
+    return [*backfills.begun.values(), *others, *backfills.waiting[:1]]
 
 
 def shares_line(recurrence: Recurrence, level: int) -> bool:
@@ -129,18 +141,18 @@ def is_in_series(job: Job, level: int) -> bool:
     return level < PUNCTUAL_TIMERS or not any(run.token for run in recurrence.live.values())
 
 
-def line_of(job: Job, level: int) -> Iterable[Execution]:
+def line_of(job: Job, level: int, *, only_front: bool = False) -> Iterable[Execution]:
     """Like `runs_in_line`, with those of other rounds, for a job that does not allow overlap."""
     recurrence = job.recurrence
     assert recurrence is not None
     if not shares_line(recurrence, level):
-        return runs_in_line(recurrence, level)
+        return runs_in_line(recurrence, level, only_front=only_front)
     line: list[Execution] = []
     has_series = is_in_series(job, level)
     for other in recurrence.rounds:
         if other.recurrence is None or other.recurrence.allows_overlap:
             continue
-        runs = runs_in_line(other.recurrence, level)
+        runs = runs_in_line(other.recurrence, level, only_front=only_front)
         if other is job or (has_series and is_in_series(other, level)):
             line += runs
         else:
@@ -172,7 +184,7 @@ def first_in_line(job: Job, level: int) -> Execution | None:
     if recurrence is None or recurrence.allows_overlap:
         return None
     first: Execution | None = None
-    for one in line_of(job, level):
+    for one in line_of(job, level, only_front=True):
         if first is None or is_ahead(one, first, level):
             first = one
     return first

@@ -387,6 +387,7 @@ def dismantle(store: Store) -> Iterator[None]:
                 if job.recurrence is not None:
                     job.recurrence.live.clear()
                     job.recurrence.backfills = None
+                    job.recurrence.long_line = None
                     store.rounds.take(job.recurrence.name)
                 if job.idempotency_key:
                     store.keys.release(job.id)

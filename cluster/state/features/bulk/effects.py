@@ -12,6 +12,7 @@ from timeball.cluster.state.archived.dead_letters import letters_moved, replay_a
 from timeball.cluster.state.features.bulk import obstacles
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.events import EventKind
+from timeball.cluster.state.model.long_lines import forget_order
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.timetables import first_in_line
 from timeball.cluster.state.schema import bulk
@@ -57,7 +58,10 @@ def run_now(store: Store, execution: Execution, why: str) -> str:
     # A merge may have made a debounced job due before the time to which it was once moved.
     is_debounced = job.options.debounce is not None and store.level >= DEBOUNCED_RUN_NOW
     earliest_ms = 0 if is_debounced else execution.nominal_ms
-    execution.due_ms = min(execution.due_ms, max(store.log_time_ms, earliest_ms))
+    due_ms = min(execution.due_ms, max(store.log_time_ms, earliest_ms))
+    if due_ms != execution.due_ms and not execution.token:
+        forget_order(job)
+    execution.due_ms = due_ms
     store.add_pending(execution)
     store.touched.append(execution)
     if not execution.token:

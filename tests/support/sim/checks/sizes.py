@@ -7,6 +7,7 @@ from timeball.cluster.state.indexes.key_costs import key_bytes
 from timeball.cluster.state.indexes.tenant_counts import group_of
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.model.run_facts import is_backfilled
 from timeball.cluster.state.model.sizes import execution_bytes, job_bytes, past_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS
@@ -47,7 +48,7 @@ def sizes_add_up(machine: StateMachine) -> bool:
     dead: Counter[str] = Counter()
     kinds = {}
     for job in store.jobs.newest_first():
-        if job.size != job_bytes(job):
+        if job.size != job_bytes(job) or not long_line_adds_up(job.recurrence):
             return False
         if not job.timetable_ended:
             unfinished[job.queue] += job.size + past_bytes(job.recurrence)
@@ -75,6 +76,20 @@ def sizes_add_up(machine: StateMachine) -> bool:
         and Counter(totals(machine)["queues"]) == unfinished
         and sum(usage.jobs for usage in memory.held.values()) == machine.workflows.held
         and tenants_add_up(machine)
+    )
+
+
+def long_line_adds_up(recurrence) -> bool:
+    """Only some nodes may have a `LongLine`, so a stale one would make their states differ."""
+    line = recurrence and recurrence.long_line
+    if line is None:
+        return True
+    runs = [x for x in recurrence.live.values() if not is_backfilled(x)]
+    waiting = [x for x in runs if x.nominal_ms not in line.begun]
+    return (
+        line.waiting == sorted(waiting, key=lambda x: (x.due_ms, x.sequence, x.nominal_ms))
+        and set(line.begun.values()) == set(runs).difference(waiting)
+        and not any(x.token or (x.table and x.table.holds_key) for x in waiting)
     )
 
 
