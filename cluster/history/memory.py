@@ -8,7 +8,7 @@ ends its page early: a page may be short or empty, and still have a position to 
 
 import heapq
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from itertools import compress, islice
+from itertools import chain, compress, islice
 from typing import Final
 
 from timeball.cluster.archive.queries import END_MS, Filter
@@ -157,6 +157,9 @@ async def search_unfinished(
         )
     elif state in ("leased", "running"):
         candidates = list(machine.leased.values())
+    elif state in ("paused", "parked"):
+        by_queue = machine.durable.paused if state == "paused" else machine.durable.parked
+        candidates = list(chain.from_iterable(by_queue.values()))
     elif state == "retry" and len(machine.retrying) <= MAX_SCANNED:
         candidates = list(machine.retrying)
     elif wanted.content:

@@ -5,6 +5,7 @@ from datetime import timedelta
 
 import pytest
 
+from support import waits
 from support.raft_harness import virtual
 from timeball.client import (
     After,
@@ -106,6 +107,28 @@ async def test_search_finds_unfinished_executions_behind_a_backlog(history_nodes
         ({"state": "unfinished", "job": running.partition("-")[0]}, [running]),
     ]:
         assert await nodes.listed(client.search_executions(page_size=70, **filters)) == expected
+
+
+@virtual
+async def test_first_page_has_the_parked_and_paused_runs_behind_a_backlog(
+    history_nodes, monkeypatch
+):
+    nodes = history_nodes()
+    client = await nodes.ready()
+    parked = await waits.park(client)
+    paused = [(await client.create(queue=queue)).execution_id for queue in "ab"]
+    for execution_id in paused:
+        await client.pause_execution(execution_id)
+    await client.create_many([NewJob(queue="a", schedule=After(delay_ms=10**6))] * 600)
+    monkeypatch.setattr(memory, "MAX_SCANNED", 10)
+    for query, expected in {
+        "parked": parked,
+        "paused": paused,
+        "paused&queue=a": paused[:1],
+    }.items():
+        page = await nodes.admin("GET", f"/v1/history/executions?state={query}")
+        assert [one["execution_id"] for one in page["executions"]] == expected[::-1]
+        assert page["cursor"] is None
 
 
 @virtual
