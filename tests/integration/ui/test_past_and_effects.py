@@ -66,6 +66,19 @@ async def test_cancel_and_retry_of_a_workflow_say_what_becomes_of_checkpoints(ad
     assert bool(again.get("checkpoints")) != undoes
 
 
+async def test_cancel_of_a_workflow_names_a_paused_step_only_if_it_has_begun(admin, scene):
+    steps = {"render": {"queue": scene.name}, "unstarted": {"queue": f"{scene.name}-other"}}
+    workflow = (await scene.post("workflows", steps=steps))["workflow_id"]
+    await scene.wait(await scene.claim(), "nap", kind="sleep", delay_ms=86_400_000)
+    for step in (await scene.get(f"workflows/{workflow}"))["steps"].values():
+        await scene.post(f"executions/{step['execution_id']}/pause")
+    await admin.go(f"workflows/{workflow}")
+    await press(admin, "Cancel workflow")
+    dialog = admin.page.get_by_role("dialog")
+    await expect(dialog).to_be_visible()
+    assert "These steps have begun: render. They keep" in await dialog.inner_text()
+
+
 async def test_times_of_a_stop_are_explained_after_the_schedule_has_returned(admin, scene):
     async def deploy(*jobs):
         fields = {"modules": ["billing"], "queues": [scene.name], "force": True}

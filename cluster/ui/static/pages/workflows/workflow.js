@@ -82,7 +82,7 @@ function controls(workflow) {
 }
 
 /** @param {Api.WorkflowGraph} workflow */
-function cancelDialog({ workflow_id: id, names, states }) {
+function cancelDialog({ workflow_id: id, names, states, suspended }) {
   /** @param {Record<string, string>} values */
   async function submit(values) {
     const body = { force: "force" in values };
@@ -92,8 +92,11 @@ function cancelDialog({ workflow_id: id, names, states }) {
       ? "Cancelled the workflow."
       : caveat("It had already ended, or been cancelled.");
   }
-  const begun = names.filter((_, step) =>
-    ["running", "suspended", "parked"].includes(STEP_STATES[Number(states[step])]),
+  // Unlike `states`, this also has the suspended steps that are paused.
+  const stopped = new Set(suspended);
+  const begun = names.filter(
+    (_, step) =>
+      stopped.has(step) || ["running", "parked"].includes(STEP_STATES[Number(states[step])]),
   );
   // Whether a clean-up stores a step is only known afterwards, in the preview of the retry.
   const cutOff = html`<strong>These steps have begun:</strong> ${stepList(begun)}. They keep their
