@@ -1,5 +1,6 @@
 """Pages count waiting, due and dead jobs alike, and show the tenants of jobs."""
 
+import re
 from urllib.parse import quote
 
 import pytest
@@ -98,6 +99,24 @@ async def test_lists_of_jobs_show_tenants_if_they_have_any(admin, client, scene)
     await admin.go("executions?queue=shared")
     await expect(admin.page.get_by_role("columnheader", name="State")).to_be_attached()
     await expect(tenants).to_have_count(0)
+
+
+async def test_schedules_page_names_its_tenant(admin, scene):
+    yearly = {"type": "cron", "expression": "0 0 1 1 *"}
+    await scene.call("PUT", "jobs/by-name/invoice", {"schedule": yearly, "tenant": "bob"})
+    await admin.go("schedules/invoice")
+    assert await admin.page.get_by_role("link", name="bob", exact=True).count() == 1
+
+
+async def test_counts_of_a_search_name_its_parked_and_paused_runs(admin, scene):
+    await scene.parked()
+    await scene.paused()
+    await admin.go(f"executions?queue={scene.name}")
+    counts = admin.page.get_by_role("navigation", name="Counts")
+    await expect(counts).to_contain_text("Scheduled 2")
+    assert await counts.get_by_role("link", name=re.compile("^(Paused|Parked) 1$")).count() == 2
+    await counts.get_by_role("link", name="Parked").click()
+    await expect(admin.page.locator('[data-title="State"]')).to_have_text(["parked"])
 
 
 async def test_deaths_of_the_past_are_not_called_dead(admin, client):

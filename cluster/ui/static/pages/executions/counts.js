@@ -11,13 +11,23 @@ import { now } from "../../lib/time.js";
 /** @typedef {{amount: number, more?: boolean, period?: string}} Count */
 /** @typedef {Record<string, Count>} Counts */
 
-const UNFINISHED = ["scheduled", "retry", "suspended", "leased", "running"];
+const UNFINISHED = ["scheduled", "retry", "suspended", "paused", "parked", "leased", "running"];
 const FINISHED = ["succeeded", "dead", "cancelled", "skipped"];
-const SHOWN_IF_ANY = ["leased", "skipped"];
+const SHOWN_IF_ANY = ["paused", "parked", "leased", "skipped"];
 const SAMPLE = 100;
 /** The cluster's status lists no more queues than this. */
 const QUEUES_IN_STATUS = 1_000;
 const DAYS = 7;
+
+/**
+ * As in a search, an execution may have several states: a parked one is suspended and scheduled.
+ * @param {Api.FoundExecution} execution
+ * @param {string} name
+ */
+function hasState({ state, wait_state, waiting_for, parked }, name) {
+  if (name === "suspended") return waiting_for;
+  return name === "parked" ? parked : name === state || name === wait_state;
+}
 
 /**
  * Counts the first page of a search. `more` is set if there are further pages.
@@ -34,8 +44,7 @@ async function sample(filter, state, states = [state]) {
     limit: SAMPLE,
   });
   const amount = (/** @type {string} */ name) =>
-    executions.filter((one) => (name === "suspended" ? one.waiting_for : one.state === name))
-      .length;
+    executions.filter((one) => hasState(one, name)).length;
   return Object.fromEntries(states.map((name) => [name, { amount: amount(name), more: !!cursor }]));
 }
 
@@ -48,7 +57,7 @@ async function countUnfinished(filter) {
   if (filter.finished_after || filter.finished_before) return {};
   const counts = await sample(filter, "unfinished", UNFINISHED);
   if (!counts.scheduled.more || Object.keys(filter).some((name) => name !== "queue")) return counts;
-  for (const state of ["retry", "leased", "running"])
+  for (const state of ["retry", "paused", "parked", "leased", "running"])
     Object.assign(counts, await sample(filter, state));
   /** @type {Api.ClusterView} */
   const cluster = await get("v1/cluster");

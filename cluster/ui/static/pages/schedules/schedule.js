@@ -4,6 +4,7 @@ import { dialogButton } from "../../components/actions.js";
 import { advice } from "../../components/advice.js";
 import { Card, empty, facts, loaded, notice, PageHeader } from "../../components/layout.js";
 import { table } from "../../components/table.js";
+import { tenantLink } from "../../components/tenants.js";
 import { ago, badge, link, toneOf } from "../../components/values.js";
 import { reasonLine, withWaitReasons } from "../../components/wait-reasons.js";
 import { get, path } from "../../lib/api.js";
@@ -109,6 +110,7 @@ function details({ job, explained, schedule }, at) {
       ${facts([
         ["Queue", link("queues", job.queue)],
         ["Task", job.task],
+        ["Tenant", tenantLink(job.tenant)],
         ["Job name", job.timetable?.name !== nameOf(job) && job.timetable?.name],
         [
           "Workflow",
