@@ -5,6 +5,7 @@ from playwright.async_api import expect
 
 from support.api_keys import ADMIN, ON_CALL
 from support.certificates import shared_ca_file
+from timeball.bench.ui.browser import ARGUMENTS, find_chromium
 from timeball.client.api.connection import resolve
 from timeball.client.cli.ui_proxy import serving
 
@@ -65,6 +66,43 @@ async def test_open_tab_with_another_key_is_signed_out_too(open_tab, cluster):
     await second.click("Sign out")
     await expect(first.page.get_by_label("API key")).to_be_visible()
     await asks_for_a_key(first.page)
+
+
+@pytest.mark.parametrize("gets_message", [True, False])
+async def test_page_from_the_browsers_own_cache_asks_for_a_key(browser, cluster, gets_message):
+    """Chromium drops a cached page that gets a message. Without one, it restores the page."""
+
+    async def sign_in():
+        page = await context.new_page()
+        await page.goto(f"{cluster.urls[0]}/ui/#/queues")
+        await page.get_by_label("API key").fill(ADMIN.secret)
+        await page.keyboard.press("Enter")
+        await page.get_by_role("heading", name="Queues").wait_for()
+        return page
+
+    async def is_restored(page):
+        async with page.expect_event("framenavigated"):  # a restored page has no `load` event
+            await page.evaluate("history.back()")
+        return await page.evaluate("'isFirstLoad' in window")
+
+    caching = await browser.browser_type.launch(
+        executable_path=find_chromium(),
+        args=ARGUMENTS,
+        ignore_default_args=["--disable-back-forward-cache"],
+    )
+    async with caching, await caching.new_context(ignore_https_errors=True) as context:
+        cached, other = await sign_in(), await sign_in()
+        await cached.evaluate("window.isFirstLoad = true")
+        await cached.goto(f"{cluster.urls[1]}/healthz")
+        assert await is_restored(cached)
+        assert await cached.evaluate("Boolean(document.querySelector('.shell'))")
+        await cached.goto(f"{cluster.urls[1]}/healthz")
+        if not gets_message:
+            await other.evaluate("void (BroadcastChannel.prototype.postMessage = () => {})")
+        await other.get_by_role("button", name="Sign out").click()
+        await other.get_by_label("API key").wait_for()
+        assert await is_restored(cached) or gets_message
+        await asks_for_a_key(cached)
 
 
 async def test_page_from_the_back_forward_cache_asks_for_a_key(open_tab, cluster):

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 ONCE = Retry(max_attempts=1)
 YEARLY = Cron("0 3 1 1 *")
 SECTIONS = ("", "queues", "schedules", "executions", "workflows", "dead", "workers", "cluster")
-SECTIONS += ("bulk", "notifications", "limits", "tenants")
+SECTIONS += ("bulk", "notifications", "limits", "tenants", "audit")
 
 
 def markup(field):
@@ -353,6 +353,10 @@ async def marked_up(cluster, client):
         }
         body = {"name": markup("workflow"), "steps": {"a": {**step, "retry": {"max_attempts": 1}}}}
         workflow = (await call(cluster, "POST", "/v1/workflows", body))["workflow_id"]
+        await client.set_limit("marked", max_concurrency=5)
+        await client.pause_limit("marked", key=markup("key"))
+        body = {"action": "cancel", "filter": {"queue": "markup", "tag": markup("filter")}}
+        bulk = (await call(cluster, "POST", "/v1/bulk", body))["bulk_id"]
         await cluster.caught_up()
         yield {
             "workers": "worker host version",
@@ -370,6 +374,8 @@ async def marked_up(cluster, client):
             "dead": "task type message",
             "workflows": "workflow",
             f"workflows/{workflow}?step=a": "workflow task message",
+            "limits/marked?overridden=true": "key",
+            f"bulk/{bulk}": "filter",
             "cluster": "",
             quote(markup("route")): "",
         }
