@@ -260,6 +260,7 @@ function Dialog({ title, confirm, danger, wide, tall, submit, seen, earlier, chi
     const current = /** @type {import("../vendor/preact.js").VNode} */ (await again());
     if (!form.current) return;
     const own = { facts, initial: initial.current, input: inputOf(form.current) };
+    close(); // the focus goes back to the button, so the next dialog returns it there too
     // With a new key, the fields start from the current values.
     showDialog(cloneElement(current, { key: {}, earlier: own }));
   }

@@ -43,6 +43,14 @@ function onSubmit(event) {
   signIn(values.key.trim(), "remember" in values);
 }
 
+/**
+ * A browser obeys `autofocus` only once for each document, and so not after a sign-out.
+ * @param {HTMLElement | null} input
+ */
+function takeFocus(input) {
+  input?.focus();
+}
+
 /** @param {{problem?: string}} props */
 function GivenKeyRejected({ problem }) {
   return html`<main class="sign-in">
@@ -58,7 +66,7 @@ function GivenKeyRejected({ problem }) {
 export function SignIn({ problem, isSignedOut }) {
   if (isKeyGiven) return html`<${GivenKeyRejected} problem=${problem} />`;
   const remains = hasSignOn ? `${OTHER_ADDRESSES} ${PROVIDER}` : OTHER_ADDRESSES;
-  const attributes = { type: "password", required: true, autofocus: true };
+  const attributes = { type: "password", required: true, ref: takeFocus };
   const mayRemember = !proxiedUrls; // another user of this machine may have this port next
   return html`<main class="sign-in">
     <form class="card" onSubmit=${onSubmit}>
