@@ -138,7 +138,10 @@ def line_up(store: Store, recurrence: Recurrence, runs: list[Execution]) -> None
     """Let catch-up runs wait for their turns. They have become due, and are sorted by time."""
     if recurrence.allows_overlap or not runs:
         return
-    skip_expired_of(store, recurrence)
+    options = runs[0].job.options
+    # A long catch-up takes hundreds of steps, and each search reads the whole line.
+    if options.expires_ms or options.expires_after_ms:
+        skip_expired_of(store, recurrence)
     runs = [one for one in runs if one.state is _SCHEDULED]
     if not runs:
         return

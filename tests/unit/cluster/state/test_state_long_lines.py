@@ -6,6 +6,7 @@ import pytest
 
 from support.sim.checks.sizes import long_line_adds_up
 from support.workflows.durable_driver import DurableDriver, identity
+from timeball.cluster.state.apply import overlap
 from timeball.cluster.state.model import timetables
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema import operations as op
@@ -70,6 +71,19 @@ def test_run_is_compared_with_few_others_of_a_long_line(driver, monkeypatch, has
         driver.complete(run)
     assert {run.state for run in runs} == {ExecutionState.SUCCEEDED}
     assert len(places) < 20 * len(runs)
+
+
+def test_step_of_a_catch_up_does_not_search_the_line_for_expired_runs(driver, monkeypatch):
+    job = schedule(driver)
+    driver.now_ms += 200 * HOUR_MS
+    checks = counted(monkeypatch, overlap, "expires_by")
+    for _ in range(100):
+        next_ms = job.planned_ms + HOUR_MS
+        step = op.Advance(job.id, job.version, job.planned_ms, [next_ms], next_ms, caught_up=1)
+        driver.apply(op.AdvanceTimetables([step]))
+    assert len(job.recurrence.live) > 100
+    assert job.recurrence.caught_up_ms
+    assert len(checks) < 200
 
 
 @pytest.mark.parametrize("seed", range(8))
