@@ -73,6 +73,10 @@ async def test_parked_step_of_a_large_workflow_is_listed_first(tab, cluster, cli
     await expect(tab.page.get_by_role("link", name="1 parked")).to_be_visible()
     await tab.go("workflows")
     await expect(row_with(tab, workflow.workflow_id)).to_contain_text("running 1 parked")
+    await tab.page.set_viewport_size({"width": 390, "height": 800})
+    await tab.idle()
+    state = row_with(tab, workflow.workflow_id).locator('[data-title="State"]')
+    assert await state.evaluate("(cell) => cell.scrollWidth <= cell.clientWidth")
     await client.cancel_workflow(workflow.workflow_id, force=True)
 
 
@@ -86,6 +90,13 @@ async def test_queue_of_quiet_workers_leads_to_resuming_one(tab, client):
     worker = asyncio.create_task(stay_listed())
     try:
         await client.create(queue="hushed", task="send")
+        await tab.go("executions")
+        await tab.click("Run a task")
+        dialog = tab.page.get_by_role("dialog")
+        await dialog.get_by_label("Task", exact=True).fill("send")
+        await expect(dialog).to_contain_text("The options are those of its latest job")
+        await tab.idle()
+        assert "Only quiet workers have the task send" in await dialog.inner_text()
         await tab.go("queues/hushed")
         await tab.shows("Stuck. Only quiet workers could take 1 job. Resume one with")
         await expect(tab.page.get_by_role("main")).not_to_contain_text("No worker has the task")

@@ -131,8 +131,12 @@ async function jobOfDeclared(values) {
 function missingWorker(list, task, queue) {
   if (!list || list.cursor || !task) return null;
   const serving = list.workers.filter((one) => !queue || one.queues.includes(queue));
-  if (serving.some((one) => !one.tasks.length || one.tasks.includes(task))) return null;
-  const text = `No worker has the task ${task}${queue && ` in queue ${queue}`}. Its jobs will wait until one does.`;
+  const able = serving.filter((one) => !one.tasks.length || one.tasks.includes(task));
+  if (able.some((one) => one.instruction !== "quiet")) return null;
+  const subject = `the task ${task}${queue && ` in queue ${queue}`}`;
+  const text = able.length
+    ? `Only quiet workers have ${subject}. Its jobs will wait until you resume one.`
+    : `No worker has ${subject}. Its jobs will wait until one does.`;
   return notice("warning", text);
 }
 

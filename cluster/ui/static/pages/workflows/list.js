@@ -78,7 +78,7 @@ function workflowTable(workflows) {
       cell: ({ workflow_id: id, name }) =>
         html`${link("workflows", id, name || id)} <span class="muted">${name && id}</span>`,
     },
-    { title: "State", cell: stateBadges },
+    { title: "State", kind: "wrap", cell: stateBadges },
     { title: "Steps", kind: "optional", cell: progress },
     { title: "Queues", kind: "optional", cell: (one) => tags(one.queues) },
     { title: "Started", kind: "number", cell: (one) => ago(one.created_at) },
