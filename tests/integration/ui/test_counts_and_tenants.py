@@ -101,6 +101,14 @@ async def test_lists_of_jobs_show_tenants_if_they_have_any(admin, client, scene)
     await expect(tenants).to_have_count(0)
 
 
+async def test_column_of_tenants_leaves_a_time_on_one_line(admin, client, scene):
+    await client.create(queue=scene.name, tenant="carol", schedule=After(delay_ms=DAY_MS))
+    await admin.page.set_viewport_size({"width": 1100, "height": 800})
+    await admin.go(f"executions?queue={scene.name}")
+    time = admin.page.locator('[data-fit="tight"] [data-title="Due"] time')
+    assert await time.evaluate("(element) => element.getClientRects().length") == 1
+
+
 async def test_schedules_page_names_its_tenant(admin, scene):
     yearly = {"type": "cron", "expression": "0 0 1 1 *"}
     await scene.call("PUT", "jobs/by-name/invoice", {"schedule": yearly, "tenant": "bob"})
