@@ -9,6 +9,7 @@ from playwright.async_api import expect
 
 from support.api_keys import ADMIN
 from support.real_clusters import RealCluster
+from support.ui_actions import Scene
 from timeball.bench.ui.browser import chromium, until_loaded
 
 AXE = Path(__file__).parents[3] / "node_modules" / "axe-core" / "axe.min.js"
@@ -104,6 +105,12 @@ async def cluster(tmp_path_factory):
 async def client(cluster):
     async with ADMIN.client(cluster.urls) as client:
         yield client
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def scene(cluster):
+    async with ADMIN.session() as http:
+        yield Scene(cluster, http)
 
 
 @asynccontextmanager

@@ -7,9 +7,8 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import expect
 
-from support.api_keys import ADMIN
 from support.real_clusters import RealCluster
-from support.ui_actions import DAY_MS, Scene
+from support.ui_actions import DAY_MS
 from timeball.client import After, Failure, NewJob, Retry
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
@@ -20,12 +19,6 @@ async def cluster(tmp_path_factory):
     """One node, so that no read lags behind a write."""
     async with RealCluster.in_directory(tmp_path_factory.mktemp("counts"), names=("a",)) as cluster:
         yield cluster
-
-
-@pytest_asyncio.fixture(loop_scope="session")
-async def scene(cluster):
-    async with ADMIN.session() as http:
-        yield Scene(cluster, http)
 
 
 async def expect_cells(tab, table, name, **cells):

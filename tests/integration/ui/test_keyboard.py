@@ -6,7 +6,7 @@ from playwright.async_api import expect
 
 from support.api_keys import ADMIN
 from support.real_clusters import RealCluster
-from support.ui_actions import CONFLICT, Scene
+from support.ui_actions import CONFLICT
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
@@ -62,12 +62,6 @@ class Keys:
 async def cluster(tmp_path_factory):
     async with RealCluster.in_directory(tmp_path_factory.mktemp("keys"), names=("a",)) as cluster:
         yield cluster
-
-
-@pytest_asyncio.fixture(loop_scope="session")
-async def scene(cluster):
-    async with ADMIN.session() as http:
-        yield Scene(cluster, http)
 
 
 @pytest_asyncio.fixture(loop_scope="session")

@@ -10,9 +10,7 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import expect
 
-from support.api_keys import ADMIN
 from support.real_clusters import RealCluster
-from support.ui_actions import Scene
 from timeball.client import Cron, DatesExcluded, Worker, task
 from timeball.client.messages import MAIL_TASK, TaskDeclarations
 from timeball.client.tasks.declarations import task_declarations
@@ -37,12 +35,6 @@ async def report(org: str | None = None, day: Any = None) -> str:
 async def cluster(tmp_path_factory):
     async with RealCluster.in_directory(tmp_path_factory.mktemp("merge"), names=("a",)) as cluster:
         yield cluster
-
-
-@pytest_asyncio.fixture(loop_scope="session")
-async def scene(cluster):
-    async with ADMIN.session() as http:
-        yield Scene(cluster, http)
 
 
 @pytest_asyncio.fixture(loop_scope="session")

@@ -9,9 +9,8 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import expect
 
-from support.api_keys import ADMIN
 from support.real_clusters import RealCluster
-from support.ui_actions import CONFLICT, Scene
+from support.ui_actions import CONFLICT
 from timeball.client import Cron, DatesExcluded
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
@@ -24,12 +23,6 @@ GRACE = timedelta(seconds=10)
 async def cluster(tmp_path_factory):
     async with RealCluster.in_directory(tmp_path_factory.mktemp("past"), names=("a",)) as cluster:
         yield cluster
-
-
-@pytest_asyncio.fixture(loop_scope="session")
-async def scene(cluster):
-    async with ADMIN.session() as http:
-        yield Scene(cluster, http)
 
 
 async def press(tab, name):

@@ -5,8 +5,6 @@ import pytest_asyncio
 
 from compatibility.digests.processes import PREVIOUS, extract
 from compatibility.upgrades.fleet import NEW, MixedCluster
-from support.api_keys import ADMIN
-from support.ui_actions import Scene
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400), pytest.mark.asyncio(loop_scope="session")]
 
@@ -21,12 +19,6 @@ async def cluster(tmp_path_factory):
         await cluster.wait_ready()
         assert await cluster.leader() != "a"
         yield cluster
-
-
-@pytest_asyncio.fixture(loop_scope="session")
-async def scene(cluster):
-    async with ADMIN.session() as http:
-        yield Scene(cluster, http)
 
 
 @pytest_asyncio.fixture(loop_scope="session")

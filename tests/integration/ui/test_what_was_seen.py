@@ -10,7 +10,7 @@ from playwright.async_api import expect
 
 from support.api_keys import ADMIN, DEVELOPER, ON_CALL
 from support.real_clusters import RealCluster
-from support.ui_actions import CONFLICT, DAY_MS, Scene
+from support.ui_actions import CONFLICT, DAY_MS
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
@@ -25,12 +25,6 @@ async def cluster(tmp_path_factory):
     directory = tmp_path_factory.mktemp("seen")
     async with RealCluster.in_directory(directory, names=("a",)) as cluster:
         yield cluster
-
-
-@pytest_asyncio.fixture(loop_scope="session")
-async def scene(cluster):
-    async with ADMIN.session() as http:
-        yield Scene(cluster, http)
 
 
 async def confirm(tab, name):
