@@ -383,6 +383,10 @@ async def requests_to(nodes, endpoint, ids, objects):
             await pay.with_options(priority=9).submit(nodes.client(), SECRET)
         method, target, body = sample(endpoint, ids)
         return [(method, target, BODIES.get(endpoint.id, body))]
+    if endpoint.id == "listWaitReasons":
+        await pay.with_options(queue="reasons").submit(nodes.client(), SECRET)
+        waiting = [await park(nodes, "reasons", f"step {SECRET}"), *objects["{execution_id}"][1]]
+        return [sample(endpoint, ids | {"parked": each}) for each in waiting]
     name, values = next((v for k, v in objects.items() if k in endpoint.path), ("", [""]))
     targets = [sample(endpoint, ids | {name: value})[1] for value in values]
     if "limit" in {each.name for each in endpoint.all_parameters()}:
@@ -398,6 +402,10 @@ def has_data(endpoint, reply, body):
     """A page must have items."""
     if endpoint.id == "previewRetry":
         return reply.status == 200 and b'"names":["' in body
+    if endpoint.id == "previewBackfill":
+        return reply.status == 200  # it has only counts
+    if endpoint.id == "listWaitReasons":
+        return reply.status == 200 and bool(reply.body["reasons"])
     if endpoint.method == "GET" and isinstance(reply.body, dict) and endpoint.id[:3] != "get":
         return reply.status == 200 and any(x for x in reply.body.values() if isinstance(x, list))
     return reply.status < 300 and bool(body)
