@@ -1,4 +1,4 @@
-"""A queue has one state, so its pause and its drain end each other, and the caller is told."""
+"""A queue has one state, so its pause and its drain end each other, with a warning."""
 
 import pytest
 
