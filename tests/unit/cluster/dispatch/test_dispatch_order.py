@@ -1,6 +1,7 @@
 """Keys take turns, and jobs without a key go first in, first out: with many keys and features."""
 
 import gc
+import inspect
 import tracemalloc
 from collections import Counter
 from random import Random
@@ -267,6 +268,8 @@ async def test_new_leader_does_not_make_claims_wait_for_the_whole_backlog(world)
 
 async def loaded_by_new_leader(world, monkeypatch):
     """Return the ids of the due jobs in the order in which it loads them, ten in a step."""
+    if not inspect.isfunction(QueueLimits.push):
+        pytest.skip("compiled code calls the method directly")
     await world.lose_leadership()
     loaded = []
     push = QueueLimits.push
