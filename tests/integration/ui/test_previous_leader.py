@@ -49,8 +49,9 @@ async def test_skips_are_undone_and_a_backfill_is_counted(tab, scene):
     await tab.click("Undo 1 skip")
     await tab.shows("no longer skips a run.")
     await tab.click("Backfill")
-    await tab.page.get_by_label("From").fill("2020-01-01")
-    await tab.page.get_by_label("Until").fill("2021-01-01")
+    await tab.page.get_by_label("Exact times").check()  # whole days need an upgraded leader
+    await tab.page.get_by_label("From").fill("2020-01-01T00:00")
+    await tab.page.get_by_label("Until").fill("2021-01-01T00:00")
     await tab.shows("This starts 2 runs.")
     await tab.page.get_by_role("dialog").get_by_role("button", name="Backfill").click()
     await tab.shows("Started 2 runs.")

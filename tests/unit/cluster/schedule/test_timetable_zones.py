@@ -67,10 +67,10 @@ def test_an_application_may_pin_tzdata_but_deployed_nodes_get_the_tested_version
     assert all(map(Requirement(needed).specifier.contains, ["2024.1", data_version(), "2030.1"]))
     assert f"tzdata=={data_version()}" in (ROOT / "constraints.txt").read_text().split()
     assert "PIP_CONSTRAINT=/src/constraints.txt" in (ROOT / "configs/Dockerfile").read_text()
-    for page in ("deployment.md", "runbook.md"):
-        text = (ROOT / "docs/guides" / page).read_text()
-        (options,) = re.findall(r"pip install (.*)(?:whl|wheel).*\[server\]", text)
-        assert "-c constraints.txt" in options
+    for page in ("install.md", "guides/runbook.md"):
+        text = (ROOT / "docs" / page).read_text()
+        (options,) = re.findall(r"pip install (.*wheel.*)\[server\]", text)
+        assert re.match(r"-c \S*constraints.txt", options)
 
 
 def test_repeated_half_past_midnight_in_havana_fires_once_with_older_zone_data(monkeypatch):
