@@ -149,7 +149,7 @@ NOT_IN_ARCHIVE = fields(
     Execution="size",
     ExecutionTable="parked pause places waiting_for",
     Recurrence="live history former known_ms asked begun successes previous size after_end rounds"
-    " backfills failed_ms stops moved_from",
+    " backfills failed_ms stops moved_from long_line",
     Workflow=(
         "agenda dropping scope schedule_queue time_zone previous_success_ms scheduled_ms queues"
         " edges size usage memory_bytes"
