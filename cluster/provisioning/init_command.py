@@ -31,7 +31,7 @@ _OPTION_OF_KEY = {"name": "--name", "nodes": "--node", "process": "--data-dir"}
 # It is always shown, because the nodes often run on other machines than this command.
 _INSTALL = """\
 For production on Linux, first install the compiled build, which needs much less CPU time.
-With the files of a release in the directory `wheels` (see docs/install.md):
+Build its wheel into a directory `wheels`, as docs/install.md shows, and run on each machine:
   pip install --no-index --no-deps --force-reinstall --find-links wheels timeball
   pip install -c wheels/constraints.txt 'timeball[server]'
 """
