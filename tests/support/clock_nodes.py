@@ -91,7 +91,9 @@ class Nodes(Cluster):
             except NotLeader:
                 await asyncio.sleep(0.01)
             else:
-                return leader.group.state.job(verdict.jobs[0].job).executions
+                job = leader.group.state.job(verdict.jobs[0].job)
+        assert job is not None, verdict
+        return job.executions
         raise AssertionError("no leader accepts a write")
 
     async def error_ms(self):

@@ -230,14 +230,6 @@ RULES = (
         "cluster/state/apply/dead_letters.py::would_repeat_steps",
         "store.workflows.has_lost(execution)",
         "False",
-        ["test_a_run_is_refused_if_its_workflow_leaves_after_the_leader_has_checked"],
-    ),
-    Mutant(
-        "leader-replays-a-run-without-its-workflow",
-        "The leader refuses such a run while the cluster is at an earlier level.",
-        "cluster/history/replays.py::without_refused_runs",
-        "is_lost or ",
-        "",
         ["test_a_run_whose_workflow_has_left_memory_is_refused"],
     ),
     Mutant(

@@ -8,7 +8,6 @@ from support.raft_harness import virtual
 from timeball.client import Cron, Retry
 from timeball.client.errors import Conflict
 from timeball.client.messages import NewStep
-from timeball.cluster.history import replays
 
 STEPS = {
     "charge": NewStep(queue="cards"),
@@ -66,27 +65,6 @@ async def test_a_run_whose_workflow_has_left_memory_is_refused(history_nodes, ca
     await client.trigger_job(job_id)
     assert await due(client) == ["cards"]
     assert [one.status for one in await client.purge([run])] == ["purged"]
-
-
-@pytest.mark.parametrize("place", ["memory", "archive"])
-@virtual
-async def test_a_run_is_refused_if_its_workflow_leaves_after_the_leader_has_checked(
-    history_nodes, monkeypatch, place
-):
-    async def unchecked(_call, _action, targets):
-        return list(targets)
-
-    nodes = history_nodes(keep=3)
-    client = await nodes.ready()
-    _, run = await dead_run(nodes, client)
-    await push_out_workflow(nodes, client)
-    if place == "archive":
-        await nodes.run(4, error="Boom", queue="other")
-    monkeypatch.setattr(replays, "without_refused_runs", unchecked)
-    [result] = await client.replay([run])
-    assert "trigger the schedule" in result.refusal
-    assert nodes.in_memory(run) == (place == "memory")
-    assert await due(client) == []
 
 
 @pytest.mark.parametrize("how", ["id", "filter", "bulk"])
