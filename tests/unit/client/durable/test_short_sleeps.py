@@ -43,6 +43,7 @@ async def test_short_sleeps_end_on_time_without_a_suspension():
         pytest.param(500, {"retry": Retry(max_attempts=1)}, 10, {}, id="last attempt"),
         pytest.param(500, {}, 1, {}, id="no spare slot"),
         pytest.param(500, {}, 10, {"max_concurrency": 5}, id="queue with a limit"),
+        pytest.param(500, {"concurrency_key": "ann"}, 10, {}, id="concurrency key"),
     ],
 )
 async def test_other_sleeps_suspend(duration_ms, options, concurrency, queue):
