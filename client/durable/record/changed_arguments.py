@@ -23,6 +23,8 @@ from timeball.client.messages import TYPES_KEY, split_result
 from timeball.client.messages.internal_records import HANDLES_KEY
 from timeball.client.runtime.containers import DICT_TYPES, SEQUENCE_TYPES
 from timeball.client.values.bindings import IMMUTABLE, public_fields
+from timeball.client.values.pydantic_models import is_model_class
+from timeball.client.values.rewriting import set_field
 from timeball.client.values.value_types import ANY
 
 _KEY = "changes"
@@ -172,7 +174,9 @@ def _put(owner: Any, pairs: list[tuple[Any, Any]], gone: list[Any]) -> None:
         if isinstance(owner, dict):
             owner[key] = each
         else:
-            setattr(owner, key, each)
+            set_field(owner, key, each)  # not `setattr`, which may validate and convert it again
+            if is_model_class(type(owner)):
+                owner.model_fields_set.add(key)
 
 
 def _has_types(stored: Any) -> bool:

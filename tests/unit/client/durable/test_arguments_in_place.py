@@ -6,6 +6,7 @@ from collections import Counter, OrderedDict, deque
 from dataclasses import dataclass, field
 from decimal import Decimal
 
+import pydantic
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -59,6 +60,57 @@ async def test_a_replay_has_the_order_that_a_step_has_given_a_deque_and_a_dict()
         return list(history), list(recent)
 
     assert await result_of(body) == ([["b", "seen"], "c"], ["cart", "home"])
+
+
+class Price(pydantic.BaseModel, validate_assignment=True):
+    net: int = 0
+    gross: int = 0
+    reference: str = ""
+
+    @pydantic.field_validator("reference")
+    @classmethod
+    def prefixed(cls, reference):
+        return f"shop-{reference}"
+
+    @pydantic.model_validator(mode="after")
+    def covers_net(self):
+        assert self.net <= self.gross
+        return self
+
+
+@pytest.mark.parametrize(
+    ("assigned", "expected"),
+    [({"gross": 119, "net": 100},) * 2, ({"reference": "7"}, {"reference": "shop-7"})],
+)
+async def test_a_replay_does_not_validate_the_assignments_again(assigned, expected):
+    def assign(price):
+        for name, value in assigned.items():
+            setattr(price, name, value)
+
+    async def body(run):
+        await run.checkpoint("assign", assign, price := Price())
+        await run.sleep("replay", HOUR)
+        return price.model_dump(exclude_unset=True)
+
+    assert await result_of(body) == expected
+
+
+@pytest.mark.parametrize("count", [2, 600])
+async def test_a_step_may_change_and_return_all_rows_that_fit_into_its_value(count):
+    def summarise(rows, done):
+        for row in rows:
+            row["summary"] = 1_000 * "x"
+        done.append("summaries")
+        return rows
+
+    async def body(run):
+        rows, done = [{} for _ in range(count)], []
+        returned = await run.checkpoint("summarise", summarise, rows, done)
+        await run.sleep("replay", HOUR)
+        assert count > 2 or rows == returned
+        return sum("summary" in row for row in returned), done
+
+    assert await result_of(body) == (count, ["summaries"])
 
 
 async def test_a_step_may_change_a_client_or_a_counter():
