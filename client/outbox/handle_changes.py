@@ -105,6 +105,6 @@ def refuse_wait_for_own_commit(target_id: str, wait_ms: Duration) -> None:
     if has_change and duration_ms(wait_ms, "wait_ms"):
         raise RuntimeError(
             "this handle's cancel, move or message takes effect only when the transaction commits, "
-            "so wait for the result after atomic(). To act at once, call the method of "
+            "so wait for the job after atomic(). To act at once, call the method of "
             "current_sync_client() or current_client() with the handle's id"
         )

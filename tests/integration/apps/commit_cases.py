@@ -555,6 +555,10 @@ class ChangingByHandle(Case):
             with atomic():
                 approval.job(job.id).send_message("decision", ["yes"])
                 self.assertRaisesRegex(RuntimeError, "after atomic", approval.job(job.id).result)
+                # The request would overtake the message, and its reply would be out of date.
+                with self.assertRaisesRegex(RuntimeError, "after atomic"):
+                    job.ask("status", wait=timedelta(seconds=1))
+                assert not list(current_sync_client().unread_messages(job.id))
                 assert unchanged.result() == ["no"]
             assert job.result() == ["yes"]
 
