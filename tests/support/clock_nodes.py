@@ -92,8 +92,8 @@ class Nodes(Cluster):
                 await asyncio.sleep(0.01)
             else:
                 job = leader.group.state.job(verdict.jobs[0].job)
-        assert job is not None, verdict
-        return job.executions
+                assert job is not None, verdict
+                return job.executions
         raise AssertionError("no leader accepts a write")
 
     async def error_ms(self):
