@@ -2,10 +2,12 @@
 
 A time without a run gets one with that time as its nominal time. A time whose latest run was
 cancelled gets a repeat, and so does each ended time with `again`. An active time gets nothing.
+If an edit has moved the only time of a day that has had its run, that day keeps its former time.
 """
 
 from bisect import bisect_right
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import date
 from typing import Final, NamedTuple
 
@@ -13,6 +15,8 @@ from timeball.client.errors import Conflict, InvalidRequest
 from timeball.cluster.history.letter_records import read_archived
 from timeball.cluster.history.lookups import earlier_jobs
 from timeball.cluster.history.past_runs import past_runs
+from timeball.cluster.schedule.errors import TimetableError
+from timeball.cluster.schedule.explain import local_time
 from timeball.cluster.schedule.timetable import (
     day_bounds,
     first_after,
@@ -21,6 +25,7 @@ from timeball.cluster.schedule.timetable import (
     walk,
     walk_far,
 )
+from timeball.cluster.schedule.zones import zone
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.model.latest_runs import LatestRun, latest_run
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Recurrence
@@ -67,7 +72,7 @@ class _Past(NamedTuple):
     """The nominal times of repeats that an edit has made times of the schedule."""
 
 
-def times_between(
+def _times_between(
     timetable: Timetable, start: date | int, until: date | int, now_ms: int
 ) -> list[int]:
     """Return a range's nominal times. A date is a whole day, up to now. Raises `TimetableError`."""
@@ -99,10 +104,11 @@ def times_between(
 
 
 async def plan_backfill(
-    call: ScopedCall, job: Job, times: list[int], *, again: bool, at_once: int
+    call: ScopedCall, job: Job, start: date | int, until: date | int, *, again: bool, at_once: int
 ) -> Plan:
-    """Plan a backfill of sorted times of the job's present timetable. Raises `TimetableError`."""
+    """Plan the backfill of a range. Raises `TimetableError`."""
     version = job.version  # the job may change while the archive is read
+    times = await _times_to_plan(call, job, start, until)
     past = await _past_with_moves(call, job, times)
     possible = past.possible
     has_repeats = call.services.state.level >= REPEATS
@@ -144,6 +150,62 @@ async def plan_backfill(
         latest_ms=_latest_time_among(recurrence, wanted, now_ms),
     )
     return Plan(operation, existing, warning)
+
+
+async def _times_to_plan(
+    call: ScopedCall, job: Job, start: date | int, until: date | int
+) -> list[int]:
+    """Return a range's sorted times, with the former time of each day that has run at that."""
+    assert job.recurrence is not None
+    timetable = job.recurrence.timetable
+    now_ms = call.services.now_ms()
+    times = set(_times_between(timetable, start, until, now_ms))
+    former = _former_times(job.recurrence, start, until, now_ms)
+    if not former:
+        return sorted(times)
+    own_runs = await _own_runs(call, job, sorted(times | former.keys()))
+
+    def has_run(time_ms: int) -> bool:
+        return _latest(job, time_ms, own_runs.get(time_ms)) is not None
+
+    replaced: set[int] = set()
+    for time_ms, then in former.items():
+        if not has_run(time_ms):
+            continue
+        if time_ms == start == until:  # the caller has named this very run
+            return [time_ms]
+        day = _day_of(then, time_ms)
+        present_ms = _only_time(timetable, day) if _only_time(then, day) else None
+        if present_ms is not None and present_ms not in replaced and not has_run(present_ms):
+            replaced.add(present_ms)
+            times.add(time_ms)
+    return sorted(times - replaced)
+
+
+def _former_times(
+    recurrence: Recurrence, start: date | int, until: date | int, now_ms: int
+) -> dict[int, Timetable]:
+    """Return the times of a range from before each edit of the times, the latest edit first."""
+    found: dict[int, Timetable] = {}
+    for former in reversed(recurrence.former):
+        then = former.timetable
+        if then.rules == recurrence.timetable.rules or then.after_end:
+            continue
+        with suppress(InvalidRequest, TimetableError):  # then it had not one time a day
+            for time_ms in _times_between(then, start, until, now_ms):
+                if time_ms <= former.edited_ms:
+                    found.setdefault(time_ms, then)
+    return found
+
+
+def _day_of(timetable: Timetable, time_ms: int) -> date:
+    return date.fromisoformat(local_time(time_ms, zone(timetable.time_zone or "UTC"))[:10])
+
+
+def _only_time(timetable: Timetable, day: date) -> int | None:
+    first_ms, last_ms = day_bounds(timetable, day)
+    times = walk(timetable, first_ms - 1, last_ms, 2)
+    return times[0] if len(times) == 1 else None
 
 
 async def _past_with_moves(call: ScopedCall, job: Job, times: list[int]) -> _Past:
@@ -236,5 +298,8 @@ def _latest_time_among(recurrence: Recurrence, times: list[int], now_ms: int) ->
     """Return the last of the sorted times if no later one has come due; or else 0."""
     if not times:
         return 0
-    next_ms = first_after(recurrence.timetable, times[-1])
+    timetable = recurrence.timetable
+    # A former time stands for the present one of its day.
+    present_ms = _only_time(timetable, _day_of(timetable, times[-1]))
+    next_ms = first_after(timetable, present_ms or times[-1])
     return times[-1] if next_ms is None or next_ms + recurrence.offset_ms > now_ms else 0

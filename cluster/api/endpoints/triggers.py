@@ -49,7 +49,7 @@ from timeball.cluster.api.parsing.task_calls import check_edit, keys_after_edit,
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.views.jobs import marked_call, render_policy, render_settings
 from timeball.cluster.api.writes.admin import Write
-from timeball.cluster.history.backfill_plan import Plan, RunId, plan_backfill, times_between
+from timeball.cluster.history.backfill_plan import Plan, RunId, plan_backfill
 from timeball.cluster.history.lookups import (
     find_execution,
     find_job,
@@ -290,8 +290,7 @@ async def _plan(
             " trigger it instead"
         )
     try:
-        times = times_between(job.timetable, start, until, call.services.now_ms())
-        return await plan_backfill(call, job, times, again=again, at_once=at_once)
+        return await plan_backfill(call, job, start, until, again=again, at_once=at_once)
     except TimetableError as error:
         detail = f"the schedule of job {job.id} cannot be evaluated ({error}): update the job"
         raise Conflict(detail) from error

@@ -36,6 +36,7 @@ class Days:
         self.failures, self._failed_time, self._triggered = 0, None, []
         self._latest_backfilled = self._delayed_time = None
         self._backfill_has_turn = False
+        self._former_plans = []
 
     def _times(self, first_day, last_day):
         days = (first_day + n * DAY for n in range((last_day - first_day).days + 1))
@@ -45,6 +46,8 @@ class Days:
         for run in self.line:
             if run.card is None and new.plan != self.definition.plan:
                 run.card = self.definition.card
+        if new.plan != self.definition.plan:
+            self._former_plans.insert(0, self.definition.plan)
         self.definition = new
 
     def pass_time(self, length):
@@ -88,6 +91,16 @@ class Days:
         was_delayed = self._delayed_time and first.time <= self._delayed_time
         return bool(was_delayed) and first.began_at > self._delayed_time
 
+    def _times_to_backfill(self, first_day, last_day):
+        """A day that has had its run before an edit keeps the time of that run."""
+        have_run = {run.time for run in self.line} | self.ended.keys()
+        for number in range((last_day - first_day).days + 1):
+            day = first_day + number * DAY
+            times = [time_on(plan, day) for plan in (self.definition.plan, *self._former_plans)]
+            at = next((at for at in times if at in have_run), times[0])
+            if at <= self.now:
+                yield at
+
     def backfill(self, first_day, last_day, again, at_once):
         """Return the new runs."""
         if at_once or not any(run.is_backfilled for run in self.line):
@@ -96,11 +109,12 @@ class Days:
         gone = frozenset(at for at in self._triggered if self.now - at >= 7 * DAY)
         new = [
             DayRun(at, is_backfilled=True, may_forget=gone)
-            for at in self._times(first_day, last_day)
+            for at in self._times_to_backfill(first_day, last_day)
             if at not in active and (again or self.ended.get(at, "cancelled") == "cancelled")
         ]
         today = self.now.astimezone(ZONE).date()
-        if new and new[-1].time == self._times(today - DAY, today)[-1]:
+        latest_day = self._times(today - DAY, today)[-1].astimezone(ZONE).date()
+        if new and new[-1].time.astimezone(ZONE).date() == latest_day:
             self._latest_backfilled = new[-1].time
         self.line += new
         return new

@@ -120,6 +120,40 @@ async def test_days_that_ran_before_the_schedule_moved_do_not_run_again(
         assert await third.backfill(8, 14) == []
 
 
+@pytest.mark.parametrize("cron", ["10 0 * * *", "0 5 * * *"])
+@pytest.mark.parametrize("days_later", [0, 20])
+async def test_days_that_ran_before_their_hour_was_edited_do_not_run_again(
+    timeball_cluster, cron, days_later
+):
+    async with Nightly(timeball_cluster) as old:
+        assert await old.backfill(9, 10) == [9, 10]
+        await timeball_cluster.advance(days=3)
+    async with Nightly(timeball_cluster, cron=cron) as new:
+        await timeball_cluster.advance(days=1 + days_later)
+        assert await new.backfill(8, 14) == [8]
+        assert await new.backfill(8, 14, again=True) == [8, 9, 10, 11, 12, 13, 14]
+
+
+@pytest.mark.parametrize("cron", ["0 5 * * *", "0 * * * *"])
+async def test_run_at_a_former_time_is_repeated_by_that_time(timeball_cluster, cron):
+    async with Nightly(timeball_cluster):
+        await timeball_cluster.advance(days=1)
+    async with Nightly(timeball_cluster, cron=cron) as new:
+        # This is what **Run again** sends.
+        at = datetime(2027, 1, 10, 23, 30, tzinfo=UTC)
+        await new.task.abackfill(at, at, again=True)
+        await new.task.abackfill(at - DAY, at - DAY, again=True)  # which had no run
+        await timeball_cluster.advance(minutes=1)
+        assert new.days == [11]
+
+
+async def test_times_that_an_edit_has_added_to_a_day_have_not_run(timeball_cluster):
+    async with Nightly(timeball_cluster):
+        await timeball_cluster.advance(days=1)
+    async with Nightly(timeball_cluster, cron="0 4,8 * * *") as new:
+        assert await new.backfill(11, 11) == [11, 11]
+
+
 async def test_times_that_a_move_has_added_have_not_run(timeball_cluster):
     async with Nightly(timeball_cluster):
         await timeball_cluster.advance(days=20)
