@@ -122,10 +122,10 @@ class DurableMethods(HasDurable):
         `job` is a handle, or an id for an untyped result. Unlike the child of a `call`, that job is
         never cancelled or replayed with this one. Raises `JobFailed` if it does not succeed.
 
-        With `at`, `job` is a scheduled task or a schedule's name. The wait is then for the latest
-        run of its last time on that date, in its time zone, or of exactly that datetime. That run
-        need not exist yet. A skipped time ends no wait, so use `timeout`. The result is None if
-        only the success is still known.
+        With `at`, `job` is a scheduled task, or a schedule's full name for an untyped result. The
+        wait is then for the latest run of its last time on that date, in its time zone, or of
+        exactly that datetime. That run need not exist yet. A skipped time ends no wait, so use
+        `timeout`. The result is None if only the success is still known.
         """
         return self.start_durable().wait_for(name, job, at, blocking=False)
 

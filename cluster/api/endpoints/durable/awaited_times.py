@@ -51,8 +51,9 @@ async def find_time(call: ApiCall, item: messages.CheckpointWrite) -> FoundTime:
     job = _find_schedule(call, names)
     if job is None:  # one that is hidden from the caller looks the same
         detail = (
-            f"there is no schedule {names[0]!r} in the queues of the worker's API key. A "
-            "task's schedule exists once a worker of that task has started"
+            f"there is no schedule {names[0]!r} in the queues of the worker's API key. Give its "
+            "full name, as `timeball schedule list` shows it. A task's schedule exists once a "
+            "worker of that task has started"
         )
         return _no_run(detail)
     try:
