@@ -52,6 +52,8 @@ scheduled like any other, so it needs a due time. Waking it moves that time to t
 """
 RESTART_NAME: Final = "$restart"
 """The checkpoint that holds the value with which an execution restarted."""
+UNHANDLED_PREFIX: Final = "$unhandled-"
+"""It names a value that lists calls whose failures a task has not handled, despite later ones."""
 ACCEPTED_PREFIX: Final = "$accepted-"
 """Followed by a difference, it names the checkpoint that lets a parked run go on."""
 

@@ -1,9 +1,10 @@
 """Prepares the table of a dead execution that has just been replayed.
 
 A replay resumes. It tries again only what the task has not handled: the calls that failed, and the
-receives that timed out, after its last checkpoint was created. A child that is still a dead letter
-is replayed too, so that it resumes in turn and is not created twice. A call whose child is
-outside `Store.scope` stays as it is. For a child that has missed its deadline, see `overdue`.
+receives that timed out, after its last checkpoint was created, and the calls that its worker has
+named. A child that is still a dead letter is replayed too, so that it resumes in turn and is not
+created twice. A call whose child is outside `Store.scope` stays as it is. For a child that has
+missed its deadline, see `overdue`.
 """
 
 from collections.abc import Callable

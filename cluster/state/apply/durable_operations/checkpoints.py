@@ -178,6 +178,8 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
         checkpoint = tables.settle_if_due(store, execution, checkpoint)
     if item.awaited is not None:
         waiters.note_wait(store, execution, checkpoint)
+    if item.name.startswith(durable.UNHANDLED_PREFIX):
+        _note_unhandled(store, tables.table_of(store, execution), item.value)
     # No replay writes the items before a checkpoint again, so the next lease must keep them.
     # The record of a snooze is no such place: its suspension decides, which follows at once.
     is_snooze = item.name.startswith("$snoozed-") and store.level >= feature_levels.SNOOZE_RECORDS
@@ -194,6 +196,19 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
     )
     renewed = _renew_attempts(store, execution, item.name)
     return Written(WriteStatus.STORED, checkpoint, remaining_ms, suspend=suspend, renewed=renewed)
+
+
+def _note_unhandled(store: Store, table: ExecutionTable, value: bytes) -> None:
+    """Take back that these failed calls were handled: another branch stored what follows them."""
+    if store.level < feature_levels.UNHANDLED_CALLS:
+        return
+    try:
+        names = msgspec.msgpack.decode(value, type=set[str]) - set(table.recent_failures)
+    except msgspec.DecodeError, UnicodeDecodeError:  # any worker may write any value
+        return
+    for call in table.checkpoints.values():
+        if call.name in names and call.status is CheckpointStatus.FAILED:
+            table.recent_failures.append(call.name)
 
 
 def _closing(table: ExecutionTable, receive: Checkpoint) -> Checkpoint:
