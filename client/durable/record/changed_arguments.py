@@ -7,13 +7,15 @@ Each has the `path` of a container, from the number of its argument on, and:
     list            "size" before, and the "items" that replace those from "start" to "stop"
     set             the items that are "added" and "gone"
     dict, record    the keys that are "gone", and the pairs that are then "put"
+    any of these    the path of its content "in" the step's value, and the old items to "put" back
 
 An item is {"value": …}, or {"at": PATH} if the function has only moved it, as a sort does.
 """
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from functools import lru_cache
+from contextlib import suppress
+from functools import cache, lru_cache
 from itertools import takewhile
 from operator import is_
 from typing import Any, NamedTuple
@@ -22,6 +24,7 @@ from timeball.client.durable.record.returned_classes import decode_returned, enc
 from timeball.client.messages import TYPES_KEY, split_result
 from timeball.client.messages.internal_records import HANDLES_KEY
 from timeball.client.runtime.containers import DICT_TYPES, SEQUENCE_TYPES
+from timeball.client.transport.encoding import encode_request
 from timeball.client.values.bindings import IMMUTABLE, public_fields
 from timeball.client.values.pydantic_models import is_model_class
 from timeball.client.values.rewriting import set_field
@@ -61,14 +64,36 @@ class Snapshot:
                     self._paths[own] = *path, key
                     self._before.append((self._paths[own], part, _copy_of(part)))
 
-    def changes(self) -> Iterator[Changed]:
+    def changes(self, value: Any = None, decoded: Any = None) -> Iterator[Changed]:
+        """With a step's value, and that value as a replay decodes it, changes may refer to it."""
+        places = Snapshot([value])._paths
         for path, owner, before in self._before:
-            is_builtin = type(owner).__module__ in ("builtins", "collections")
+            after = _copy_of(owner)
+            problem = ""
             try:
-                if change := self._difference(before, _copy_of(owner)):
-                    yield Changed(path[0], is_builtin, {"path": _encode(list(path)), **change})
+                if not (change := self._difference(before, after)):
+                    continue
+                forms = [change]
             except ValueError as error:
-                yield Changed(path[0], is_builtin, None, str(error))
+                forms = []
+                problem = str(error)
+            if (place := places.get(id(owner))) is not None:
+                with suppress(Exception):  # the value has another shape, or the user's `==` raises
+                    if _copy_of(_find(decoded, place[1:])) == after:
+                        forms.append(self._reference(place[1:], after))
+            is_builtin = type(owner).__module__ in ("builtins", "collections")
+            if forms:
+                change = min(forms, key=lambda form: len(encode_request(form)))
+                yield Changed(path[0], is_builtin, {"path": _encode(list(path)), **change})
+            else:
+                yield Changed(path[0], is_builtin, None, problem)
+
+    def _reference(self, place: Path, after: Any) -> Change:
+        """The task may also hold an old item by another name, so no copy may replace that."""
+        items = after.items() if type(after) is dict else enumerate(after)
+        kept = [[_encode(key), self._item(each)] for key, each in items if id(each) in self._paths]
+        reference = {"in": _encode(list(place))}
+        return reference | {"put": kept} if kept and type(after) is not set else reference
 
     def _difference(self, before: Any, after: Any) -> Change | None:
         if before is None or after is None:
@@ -117,15 +142,14 @@ def split_changes(stored: Any) -> tuple[Any, list[Change]]:
     return {**stored, TYPES_KEY: types}, types.pop(_KEY)
 
 
-def make_changes(arguments: Sequence[Any], changes: Sequence[Change]) -> None:
+def make_changes(
+    arguments: Sequence[Any], changes: Sequence[Change], decode_value: Callable[[], Any]
+) -> None:
     """Repeat the changes of a function that is skipped. Raises ValueError if they do not fit."""
+    value = cache(decode_value)
 
     def find(path: Any) -> Any:
-        found: Any = arguments
-        for key in _decode(path):
-            has_items = isinstance(found, (*DICT_TYPES, *SEQUENCE_TYPES, deque))
-            found = found[key] if has_items else getattr(found, key)
-        return found
+        return _find(arguments, _decode(path))
 
     def item(stored: dict[str, Any]) -> Any:
         return find(stored["at"]) if "at" in stored else _decode(stored["value"])
@@ -141,7 +165,9 @@ def make_changes(arguments: Sequence[Any], changes: Sequence[Change]) -> None:
             for change in changes
         ]
         for change, (owner, items, pairs) in zip(changes, found, strict=True):
-            if "items" in change:
+            if "in" in change:
+                _refill(owner, _copy_of(_find(value(), _decode(change["in"]))), pairs)
+            elif "items" in change:
                 _splice(owner, change, items)
             elif "added" in change:
                 owner.difference_update(_decode(change["gone"]))
@@ -150,6 +176,32 @@ def make_changes(arguments: Sequence[Any], changes: Sequence[Change]) -> None:
                 _put(owner, pairs, _decode(change["gone"]))
     except (LookupError, AttributeError, TypeError) as error:
         raise ValueError(repr(error)) from None
+
+
+def _find(found: Any, path: Sequence[Any]) -> Any:
+    for key in path:
+        has_items = isinstance(found, (*DICT_TYPES, *SEQUENCE_TYPES, deque))
+        found = found[key] if has_items else getattr(found, key)
+    return found
+
+
+def _refill(owner: Any, content: Any, kept: list[tuple[Any, Any]]) -> None:
+    for key, each in kept:
+        content[key] = each
+    if isinstance(owner, dict):
+        _put(owner, list(content.items()), list(owner))
+    elif isinstance(owner, set):
+        owner.clear()
+        owner.update(content)
+    elif isinstance(owner, list | deque):
+        owner.clear()
+        owner.extend(content)
+    else:  # a model must not count its other fields as set
+        old = _copy_of(owner)
+        new = [
+            (key, x) for key, x in content.items() if old[key] is not x and _differs(old[key], x)
+        ]
+        _put(owner, new, [])
 
 
 def _splice(owner: list[Any] | deque[Any], change: Change, items: list[Any]) -> None:

@@ -95,7 +95,7 @@ async def test_a_replay_does_not_validate_the_assignments_again(assigned, expect
     assert await result_of(body) == expected
 
 
-@pytest.mark.parametrize("count", [2, 600])
+@pytest.mark.parametrize("count", [2, 100, 600])
 async def test_a_step_may_change_and_return_all_rows_that_fit_into_its_value(count):
     def summarise(rows, done):
         for row in rows:
@@ -107,10 +107,49 @@ async def test_a_step_may_change_and_return_all_rows_that_fit_into_its_value(cou
         rows, done = [{} for _ in range(count)], []
         returned = await run.checkpoint("summarise", summarise, rows, done)
         await run.sleep("replay", HOUR)
-        assert count > 2 or rows == returned
+        assert rows == returned
         return sum("summary" in row for row in returned), done
 
     assert await result_of(body) == (count, ["summaries"])
+
+
+@pytest.mark.parametrize("reply", [lambda batch: batch, lambda batch: {"ok": batch[::-1]}])
+async def test_a_replay_has_the_large_changes_of_rows_although_the_task_ignores_the_value(reply):
+    def embed(batch):
+        for row in batch:
+            row["vector"] = 1_536 * [0.1]
+        return reply(batch)
+
+    async def body(run):
+        rows = [{"id": n} for n in range(60)]
+        await run.checkpoint("embed", embed, rows[:50])
+        await run.sleep("replay", HOUR)
+        return [row["id"] for row in rows if "vector" in row]
+
+    assert await result_of(body) == list(range(50))
+
+
+class Document(pydantic.BaseModel):
+    title: str = ""
+    text: str = ""
+    lines: list[Line] = []
+
+
+async def test_a_replay_has_the_large_change_of_a_model_that_its_step_returns():
+    def scan(document):
+        document.text = 600_000 * "x"
+        document.lines.append(Line(1))
+        return document
+
+    async def body(run):
+        lines = (document := Document()).lines
+        returned = await run.checkpoint("scan", scan, document)
+        returned.lines[0].price = 2
+        await run.sleep("replay", HOUR)
+        assert document.lines is lines
+        return len(document.text), document.model_fields_set, lines == [Line(1)]
+
+    assert await result_of(body) == (600_000, {"text"}, True)
 
 
 async def test_a_step_may_change_a_client_or_a_counter():
@@ -142,6 +181,21 @@ async def test_concurrent_steps_may_append_to_one_list():
         await asyncio.gather(*(run.checkpoint(f"page {n}", fetch, found, n) for n in (3, 1, 2)))
         await run.sleep("replay", HOUR)
         return found
+
+    assert await result_of(body) == [1, 2, 3]
+
+
+async def test_concurrent_steps_may_fill_and_return_one_large_dict():
+    async def fetch(pages, page):
+        await asyncio.sleep(page)
+        pages[str(page)] = 100_000 * "x"
+        return pages
+
+    async def body(run):
+        pages = {}
+        await asyncio.gather(*(run.checkpoint(f"page {n}", fetch, pages, n) for n in (3, 1, 2)))
+        await run.sleep("replay", HOUR)
+        return list(map(int, pages))
 
     assert await result_of(body) == [1, 2, 3]
 
@@ -197,8 +251,8 @@ def containers_in(value):
             yield from containers_in(each)
 
 
-@given(st.lists(DATA, max_size=3), st.data())
-def test_the_stored_changes_turn_the_old_arguments_into_the_new_ones(argument, data):
+@given(st.lists(DATA, max_size=3), st.booleans(), st.data())
+def test_the_stored_changes_turn_the_old_arguments_into_the_new_ones(argument, is_returned, data):
     replayed = copy.deepcopy(argument)
     snapshot = Snapshot([argument])
     for _ in range(3):
@@ -211,7 +265,9 @@ def test_the_stored_changes_turn_the_old_arguments_into_the_new_ones(argument, d
         else:
             kept = data.draw(st.permutations(owner))[data.draw(st.integers(0, 1)) :]
             owner[:] = kept + data.draw(st.lists(st.integers(0, 3), max_size=2))
-    make_changes([replayed], [each.change for each in snapshot.changes()])
+    value = {"result": argument} if is_returned else None
+    changes = [each.change for each in snapshot.changes(value, copy.deepcopy(value))]
+    make_changes([replayed], changes, lambda: copy.deepcopy(value))
     assert replayed == argument
     for ours, theirs in zip(containers_in(replayed), containers_in(argument), strict=True):
         assert isinstance(ours, set) or list(ours) == list(theirs)
