@@ -174,7 +174,6 @@ class _Run:
         return changed.status == "changed"
 
     async def _result(self, wait_ms: Duration) -> Any:
-        refuse_wait_for_own_commit(self.workflow_id, wait_ms)
         if self._workflow is None:
             raise ValueError(
                 "this stored handle does not know its workflow: pass the enqueue method itself to "
@@ -471,6 +470,7 @@ class Workflow[T]:
         return run_sync(reading) if cluster.is_blocking else reading
 
     async def _result(self, destination: Destination, given: str, wait_ms: Duration) -> Any:
+        refuse_wait_for_own_commit(given, wait_ms)
         if given == _EMPTY_ID and self._is_group:
             return []
         client, workflow_id, left_ms = await destination.locate(given, wait_ms)

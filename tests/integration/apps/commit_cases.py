@@ -556,11 +556,14 @@ class ChangingByHandle(Case):
                 approval.job(job.id).send_message("decision", ["yes"])
                 self.assertRaisesRegex(RuntimeError, "after atomic", approval.job(job.id).result)
                 # The request would overtake the message, and its reply would be out of date.
-                with self.assertRaisesRegex(RuntimeError, "after atomic"):
-                    job.ask("status", wait=timedelta(seconds=1))
+                for seconds in (0, 1):
+                    with self.assertRaisesRegex(RuntimeError, "after atomic"):
+                        job.ask("status", wait=timedelta(seconds=seconds))
                 assert not list(current_sync_client().unread_messages(job.id))
+                self.assertRaisesRegex(RuntimeError, "after atomic", list, log := job.stream("log"))
+                assert not list(job.stream("log", follow=False))
                 assert unchanged.result() == ["no"]
-            assert job.result() == ["yes"]
+            assert (list(log), job.result()) == ([], ["yes"])
 
     def test_job_of_the_same_transaction_can_be_cancelled(self):
         with RecordingCluster():
@@ -583,7 +586,7 @@ class ChangingByHandle(Case):
     def test_message_is_sent_at_the_commit_as_it_was_at_the_call(self):
         with SyncVirtualCluster(tasks=app, patience_s=100):
             job = approval.enqueue()
-            run = Workflow(approval.step()).enqueue()
+            run = (workflow := Workflow(approval.step())).enqueue()
             for handle, options in [(job, {}), (run, {"step": approval.name})]:
                 with rolled_back():
                     handle.send_message("decision", ["lost"], **options)
@@ -594,6 +597,8 @@ class ChangingByHandle(Case):
                     handle.send_message("decision", value := ["kept"], **options)
                     value.clear()
                     self.assertRaisesRegex(RuntimeError, "after atomic", handle.result)
+                    get_result = (approval if handle is job else workflow).get_result
+                    self.assertRaisesRegex(RuntimeError, "after atomic", get_result, handle.id)
                 assert handle.result() == ["kept"]
                 with atomic():
                     self.assertRaises(Conflict, handle.send_message, "decision", [], **options)
