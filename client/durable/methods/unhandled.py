@@ -4,6 +4,7 @@ The cluster takes each new checkpoint as a sign that the task has handled the fa
 But another branch may have made that call before the task saw them, and only the worker knows.
 """
 
+import math
 from collections.abc import Collection
 from itertools import takewhile
 
@@ -34,16 +35,19 @@ class UnhandledCalls:
             self._ended.add(call.name)
 
     def after(self, error: BaseException) -> list[str]:
-        """Return those that may have failed, if `error` is the unhandled failure of one of them."""
+        """Return those that a checkpoint hides, if `error` is the failure of one of them."""
         stored = self._table.stored
+        fatal = {each.name if isinstance(each, ChildFailed) else None for each in leaves(error)}
         # A task that has reacted before it raises may have undone its other steps.
-        if _ends_with_changes(stored) or not all(map(self._is_unhandled, leaves(error))):
+        if _ends_with_changes(stored) or not fatal <= self._ended:
             return []
-        names = sorted(self._unfinished | self._ended)
-        return [name for name in names if name in stored and stored[name].status != "done"]
-
-    def _is_unhandled(self, error: BaseException) -> bool:
-        return isinstance(error, ChildFailed) and error.name in self._ended
+        calls = [stored[name] for name in sorted(self._unfinished | self._ended) if name in stored]
+        # The call that the task has died of may be its reaction to the failures before that call.
+        first_ms = min((call.created_ms for call in calls if call.name in fatal), default=math.inf)
+        # The cluster retries the failures after the last checkpoint anyway. It needs no record of
+        # them, which would make a node of 0.25.0 keep the task's last stream items.
+        last_ms = max((x.created_ms or x.end_ms for x in list(stored.values())), default=0)
+        return [x.name for x in calls if x.status == "failed" and first_ms <= x.end_ms <= last_ms]
 
 
 def _ends_with_changes(names: Collection[str]) -> bool:

@@ -178,12 +178,17 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
         checkpoint = tables.settle_if_due(store, execution, checkpoint)
     if item.awaited is not None:
         waiters.note_wait(store, execution, checkpoint)
-    if item.name.startswith(durable.UNHANDLED_PREFIX):
-        _note_unhandled(store, tables.table_of(store, execution), item.value)
+    is_death = (
+        item.name.startswith(durable.UNHANDLED_PREFIX)
+        and store.level >= feature_levels.UNHANDLED_CALLS
+    )
+    if is_death:
+        _note_unhandled(tables.table_of(store, execution), item.value)
     # No replay writes the items before a checkpoint again, so the next lease must keep them.
     # The record of a snooze is no such place: its suspension decides, which follows at once.
+    # Nor is that of a death, because the retry goes on from the failed call.
     is_snooze = item.name.startswith("$snoozed-") and store.level >= feature_levels.SNOOZE_RECORDS
-    if table.streams is not None and not is_snooze:
+    if table.streams is not None and not (is_snooze or is_death):
         table.streams.keep()
     if item.kind is CheckpointKind.VALUE and (reply := reply_in(item.message)):
         announce(store, execution, reply[1])
@@ -198,10 +203,8 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
     return Written(WriteStatus.STORED, checkpoint, remaining_ms, suspend=suspend, renewed=renewed)
 
 
-def _note_unhandled(store: Store, table: ExecutionTable, value: bytes) -> None:
+def _note_unhandled(table: ExecutionTable, value: bytes) -> None:
     """Take back that these failed calls were handled: another branch stored what follows them."""
-    if store.level < feature_levels.UNHANDLED_CALLS:
-        return
     try:
         names = msgspec.msgpack.decode(value, type=set[str]) - set(table.recent_failures)
     except msgspec.DecodeError, UnicodeDecodeError:  # any worker may write any value

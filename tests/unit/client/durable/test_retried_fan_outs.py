@@ -62,17 +62,18 @@ async def test_retry_waits_again_for_each_day_that_had_failed(join):
 
 
 class Partitions:
-    """`fetch` of "bad" fails after that of "good" has ended, while the parent has no worker."""
+    """A "bad" stage fails after a "good" one has ended, while the parent has no worker."""
 
     def __init__(self, body):
         app = App("etl")
         self.steps = []
+        self.items = []
         self.is_broken = True
 
         @app.task(name="stage", queue="stages")
         async def stage(name: str) -> None:
-            await asyncio.sleep(20 if name == "fetch bad" else 10)
-            if name == "fetch bad" and self.is_broken:
+            await asyncio.sleep(20 if "bad" in name else 10)
+            if "bad" in name and self.is_broken:
                 raise NonRetryable("bad data")
             self.steps.append(name)
 
@@ -83,7 +84,7 @@ class Partitions:
         self.stage = stage
         self.parent = parent
 
-    async def state_after_retries(self, count=1):
+    async def state_after_retries(self, count=1, stream=None):
         async with VirtualCluster() as cluster, Worker(cluster.client(), tasks=[self.stage]):
             async with Worker(cluster.client(), tasks=[self.parent]):
                 job = await self.parent.aenqueue()
@@ -92,7 +93,10 @@ class Partitions:
             async with Worker(cluster.client(), tasks=[self.parent]):
                 await cluster.advance(timedelta(minutes=1))
                 self.is_broken = False
-                return [await retried(cluster, job) for _ in range(count)][-1]
+                states = [await retried(cluster, job) for _ in range(count)]
+                if states[-1] == "succeeded" and stream:
+                    self.items = [item async for item in job.stream(stream, str)]
+                return states[-1]
 
 
 @pytest.mark.parametrize("join", [gather, task_group])
@@ -125,3 +129,34 @@ async def test_retry_leaves_a_child_alone_whose_failure_the_task_has_undone(is_e
     partitions = Partitions(body)
     assert await partitions.state_after_retries(2) == "dead"
     assert sorted(partitions.steps) == ["alert", "fetch good", "undo"]
+
+
+async def test_retry_of_a_failed_compensation_leaves_the_earlier_failures_alone():
+    async def body(call):
+        try:
+            await asyncio.gather(call("bad hotel"), call("bad car"), call("flight"))
+        except ChildFailed:
+            await call("bad refund")
+            raise
+
+    partitions = Partitions(body)
+    assert await partitions.state_after_retries(2) == "dead"
+    assert partitions.steps == ["flight", "bad refund"]
+
+
+async def test_retry_replaces_the_items_that_the_task_has_written_as_it_died():
+    async def body(call):
+        async def chain(partition):
+            await call(f"fetch {partition}")
+            await call(f"load {partition}")
+
+        try:
+            await asyncio.gather(chain("bad"), chain("good"))
+        except ChildFailed:
+            current_execution().write("status", "failed")
+            raise
+        current_execution().write("status", "done")
+
+    partitions = Partitions(body)
+    assert await partitions.state_after_retries(stream="status") == "succeeded"
+    assert partitions.items == ["done"]
