@@ -108,7 +108,7 @@ async def plan_backfill(
 ) -> Plan:
     """Plan the backfill of a range. Raises `TimetableError`."""
     version = job.version  # the job may change while the archive is read
-    times = await _times_to_plan(call, job, start, until)
+    times = await _times_to_plan(call, job, start, until, again=again)
     past = await _past_with_moves(call, job, times)
     possible = past.possible
     has_repeats = call.services.state.level >= REPEATS
@@ -118,8 +118,7 @@ async def plan_backfill(
     for time_ms in times:
         if time_ms in past.latest:
             job_id, run = past.latest[time_ms]
-            is_cancelled = has_repeats and run.state is ExecutionState.CANCELLED
-            if is_cancelled or (again and run.state in TERMINAL):
+            if has_repeats and _is_repeated(run, again=again):
                 repeated.append(time_ms)
             else:
                 existing.append(RunId(run.nominal_ms, job_id))
@@ -152,8 +151,12 @@ async def plan_backfill(
     return Plan(operation, existing, warning)
 
 
+def _is_repeated(run: LatestRun, *, again: bool) -> bool:
+    return run.state is ExecutionState.CANCELLED or (again and run.state in TERMINAL)
+
+
 async def _times_to_plan(
-    call: ScopedCall, job: Job, start: date | int, until: date | int
+    call: ScopedCall, job: Job, start: date | int, until: date | int, *, again: bool
 ) -> list[int]:
     """Return a range's sorted times, with the former time of each day that has run at that."""
     assert job.recurrence is not None
@@ -165,18 +168,22 @@ async def _times_to_plan(
         return sorted(times)
     own_runs = await _own_runs(call, job, sorted(times | former.keys()))
 
-    def has_run(time_ms: int) -> bool:
-        return _latest(job, time_ms, own_runs.get(time_ms)) is not None
+    def run_at(time_ms: int) -> LatestRun | None:
+        return _latest(job, time_ms, own_runs.get(time_ms))
 
     replaced: set[int] = set()
     for time_ms, then in former.items():
-        if not has_run(time_ms):
+        run = run_at(time_ms)
+        if run is None:
+            continue
+        day = _day_of(then, time_ms)
+        # A repeat gets the present zone, in which its task would take this time for another day.
+        if _is_repeated(run, again=again) and _day_of(timetable, time_ms) != day:
             continue
         if time_ms == start == until:  # the caller has named this very run
             return [time_ms]
-        day = _day_of(then, time_ms)
         present_ms = _only_time(timetable, day) if _only_time(then, day) else None
-        if present_ms is not None and present_ms not in replaced and not has_run(present_ms):
+        if present_ms is not None and present_ms not in replaced and run_at(present_ms) is None:
             replaced.add(present_ms)
             times.add(time_ms)
     return sorted(times - replaced)
@@ -185,7 +192,7 @@ async def _times_to_plan(
 def _former_times(
     recurrence: Recurrence, start: date | int, until: date | int, now_ms: int
 ) -> dict[int, Timetable]:
-    """Return the times of a range from before each edit of the times, the latest edit first."""
+    """Return the times of a range that edits have removed, those of the latest edit first."""
     found: dict[int, Timetable] = {}
     for former in reversed(recurrence.former):
         then = former.timetable
@@ -193,7 +200,7 @@ def _former_times(
             continue
         with suppress(InvalidRequest, TimetableError):  # then it had not one time a day
             for time_ms in _times_between(then, start, until, now_ms):
-                if time_ms <= former.edited_ms:
+                if time_ms <= former.edited_ms and not has_time(recurrence.timetable, time_ms):
                     found.setdefault(time_ms, then)
     return found
 

@@ -16,7 +16,7 @@ RULES = (
     Mutant(
         "backfill-repeats-a-success",
         "Without `again`, a time that has succeeded does not run.",
-        f"{PLAN}::plan_backfill",
+        f"{PLAN}::_is_repeated",
         "again and run.state in TERMINAL",
         "run.state in TERMINAL",
         [CANCELLED],
@@ -24,7 +24,7 @@ RULES = (
     Mutant(
         "backfill-leaves-cancelled-times",
         "A backfill runs a time whose latest run was cancelled.",
-        f"{PLAN}::plan_backfill",
+        f"{PLAN}::_is_repeated",
         "run.state is ExecutionState.CANCELLED",
         "False",
         [CANCELLED],

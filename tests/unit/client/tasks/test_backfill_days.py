@@ -23,10 +23,12 @@ def january(day: int) -> date:
 class Nightly:
     """A schedule at 00:30 in Berlin, which is the day before in UTC. `days` lists its runs."""
 
-    def __init__(self, cluster, queue="default", cron="30 0 * * *", **options):
+    def __init__(
+        self, cluster, queue="default", cron="30 0 * * *", zone="Europe/Berlin", **options
+    ):
         self.cluster, self.client, self.queue = cluster, cluster.client(), queue
         self.days, self.keys, self.broken, self.previous = [], set(), set(), {}
-        schedule = Cron(cron, "Europe/Berlin", **options)
+        schedule = Cron(cron, zone, **options)
 
         @App("etl").task(name="nightly", queue=queue, schedule=schedule)
         async def nightly() -> None:
@@ -145,6 +147,27 @@ async def test_run_at_a_former_time_is_repeated_by_that_time(timeball_cluster, c
         await new.task.abackfill(at - DAY, at - DAY, again=True)  # which had no run
         await timeball_cluster.advance(minutes=1)
         assert new.days == [11]
+
+
+@pytest.mark.parametrize("zone", ["Europe/London", "America/New_York", "Asia/Tokyo"])
+async def test_repeats_are_for_the_days_that_were_asked_for_after_a_change_of_zone(
+    timeball_cluster, zone
+):
+    async with Nightly(timeball_cluster):
+        await timeball_cluster.advance(days=3)
+    async with Nightly(timeball_cluster, zone=zone) as new:
+        await timeball_cluster.advance(days=1)
+        assert await new.backfill(10, 13) == [10]
+        assert await new.backfill(11, 13, again=True) == [11, 12, 13]
+
+
+async def test_gap_is_filled_after_an_edit_has_named_the_same_times_in_another_zone(
+    timeball_cluster,
+):
+    async with Nightly(timeball_cluster) as old:
+        assert await old.backfill(8, 8) == [8]
+    async with Nightly(timeball_cluster, cron="30 23 * * *", zone="UTC") as new:
+        assert await new.backfill(7, 8) == [8]
 
 
 async def test_times_that_an_edit_has_added_to_a_day_have_not_run(timeball_cluster):
