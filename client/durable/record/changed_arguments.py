@@ -31,8 +31,6 @@ from timeball.client.values.rewriting import set_field
 from timeball.client.values.value_types import ANY
 
 _KEY = "changes"
-_MAX_PARTS = 10_000
-"""How many nested objects are watched, so that a large argument does not slow down each step."""
 
 Path = tuple[Any, ...]
 Change = dict[str, Any]
@@ -54,13 +52,11 @@ class Snapshot:
         self._paths: dict[int, Path] = {id(each): (n,) for n, each in enumerate(arguments)}
         """By id. `_before` keeps the objects alive."""
         self._before = [((n,), each, _copy_of(each)) for n, each in enumerate(arguments)]
-        room = _MAX_PARTS
         for path, _, content in self._before:  # which grows meanwhile
             if content is None or type(content) is set:
                 continue
             for key, part in content.items() if type(content) is dict else enumerate(content):
-                if type(part) not in IMMUTABLE and room and (own := id(part)) not in self._paths:
-                    room -= 1
+                if type(part) not in IMMUTABLE and (own := id(part)) not in self._paths:
                     self._paths[own] = *path, key
                     self._before.append((self._paths[own], part, _copy_of(part)))
 
@@ -199,9 +195,11 @@ def _refill(owner: Any, content: Any, kept: list[tuple[Any, Any]]) -> None:
     else:  # a model must not count its other fields as set
         old = _copy_of(owner)
         new = [
-            (key, x) for key, x in content.items() if old[key] is not x and _differs(old[key], x)
+            (key, x)
+            for key, x in content.items()
+            if key not in old or (old[key] is not x and _differs(old[key], x))
         ]
-        _put(owner, new, [])
+        _put(owner, new, [key for key in old if key not in content])
 
 
 def _splice(owner: list[Any] | deque[Any], change: Change, items: list[Any]) -> None:
@@ -225,10 +223,14 @@ def _put(owner: Any, pairs: list[tuple[Any, Any]], gone: list[Any]) -> None:
     for key, each in pairs:
         if isinstance(owner, dict):
             owner[key] = each
+            continue
+        is_model = is_model_class(type(owner))
+        if is_model and key not in type(owner).model_fields:
+            owner.model_extra[key] = each
         else:
             set_field(owner, key, each)  # not `setattr`, which may validate and convert it again
-            if is_model_class(type(owner)):
-                owner.model_fields_set.add(key)
+        if is_model:
+            owner.model_fields_set.add(key)
 
 
 def _has_types(stored: Any) -> bool:
@@ -251,6 +253,8 @@ def _copier_of(kind: type) -> Callable[[Any], Any]:
         return list
     if issubclass(kind, DICT_TYPES):
         return dict
+    if is_model_class(kind):
+        return lambda model: (public_fields(model) or {}) | (model.model_extra or {})
     return set if issubclass(kind, set) else public_fields
 
 

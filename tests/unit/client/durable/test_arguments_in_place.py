@@ -129,6 +129,40 @@ async def test_a_replay_has_the_large_changes_of_rows_although_the_task_ignores_
     assert await result_of(body) == list(range(50))
 
 
+async def test_a_replay_has_a_change_among_any_number_of_rows():
+    def flag(rows):
+        rows[-1]["is_last"] = True
+
+    async def body(run):
+        rows = [{"id": n} for n in range(12_000)]
+        await run.checkpoint("flag", flag, rows)
+        await run.sleep("replay", HOUR)
+        return rows[-1]
+
+    assert await result_of(body) == {"id": 11_999, "is_last": True}
+
+
+class Lead(pydantic.BaseModel, extra="allow"):
+    name: str
+
+
+@pytest.mark.parametrize("size", [1, 600_000])
+async def test_a_replay_has_the_changes_of_a_models_extra_fields(size):
+    def enrich(lead) -> Lead:
+        lead.notes = size * "x"
+        lead.tags.append("new")
+        del lead.source
+        return lead
+
+    async def body(run):
+        lead = Lead(name="Ann", source="web", tags=[])
+        await run.checkpoint("enrich", enrich, lead)
+        await run.sleep("replay", HOUR)
+        return lead.model_dump() == {"name": "Ann", "tags": ["new"], "notes": size * "x"}
+
+    assert await result_of(body)
+
+
 class Document(pydantic.BaseModel):
     title: str = ""
     text: str = ""
