@@ -31,6 +31,8 @@ from timeball.cluster.state.schema.definitions import FormerTimetable, Timetable
 from timeball.cluster.wire.timestamps import render_timestamp
 
 _MINUTE_MS = 60_000
+_OVERTAKEN_TIMES = 1_440
+"""How many times are looked at that an edit has overtaken: a day of one each minute."""
 _WITHOUT_RUN = ("skipped", "missed", "coalesced")
 _FORGOTTEN = "The cluster no longer knows what became of that time."
 
@@ -105,12 +107,21 @@ class _Past:
         times = set(self._runs)
         for entry in recurrence.history:
             times.update((entry.first_ms, entry.last_ms))
-        before_ms = period.from_ms - 1
-        planned = [(one.timetable, one.planned_ms) for one in recurrence.former]
-        for timetable, planned_ms in (*planned, (recurrence.timetable, recurrence.planned_ms)):
-            for after_ms in {before_ms, max(before_ms, planned_ms)}:
-                if not timetable.after_end and after_ms < period.end_ms - 1:
-                    times.update(walk(timetable, after_ms, period.end_ms - 1, 1))
+        last_ms = period.end_ms - 1
+
+        def add(timetable: Timetable, after_ms: int, until_ms: int, count: int) -> None:
+            after_ms, until_ms = max(after_ms, period.from_ms - 1), min(until_ms, last_ms)
+            if not timetable.after_end and after_ms < until_ms:
+                times.update(walk(timetable, after_ms, until_ms, count))
+
+        edited_ms = 0
+        for one in recurrence.former:
+            add(one.timetable, 0, last_ms, 1)
+            # A catch-up by a later timetable may have run any part of these.
+            add(one.timetable, max(edited_ms, one.planned_ms), one.edited_ms, _OVERTAKEN_TIMES)
+            edited_ms = one.edited_ms
+        for after_ms in (0, max(edited_ms, recurrence.planned_ms)):
+            add(recurrence.timetable, after_ms, last_ms, 1)
         for at_ms in sorted(one for one in times if period.from_ms <= one < period.end_ms):
             if (found := self._explain_own_time(at_ms)) is not None:
                 yield found
