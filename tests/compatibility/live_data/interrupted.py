@@ -91,6 +91,10 @@ class World:
         self.due_s = {}
         """By effect, the time before which it must not happen."""
         self.early = []
+        self.sleeps = {}
+        """By sleep, the effect for which it was first made."""
+        self.took_over = {}
+        """By effect, the one whose sleep it has got from a live list."""
         self.loose = set()
         """The effects of the enqueues whose steps are not stored."""
         steps = [x.name for x in self.program.walk() if x.kind == "step"] or [""]
@@ -120,6 +124,20 @@ class World:
         now_s = asyncio.get_running_loop().time()
         return self.due_s.setdefault(effect, now_s + after_s) - now_s
 
+    def note_sleep(self, sleep, effect):
+        first = self.sleeps.setdefault(sleep, effect)
+        if self.way == "live" and self.has_changed and first != effect:
+            self.took_over[effect] = first
+
+    def is_early(self, effect):
+        """An item that takes another's place in a live list may end with that one's sleep.
+
+        A replay that "has another value that no compared argument contains" goes unnoticed, and
+        times are not compared (docs/guides/durable-tasks.md, "A replay that differs").
+        """
+        dues = effect, self.took_over.get(effect, effect)
+        return effect in self.due_s and all(self.left_s(each, 0) > 0.1 for each in dues)
+
     def data(self, name, kind):
         if name in self.fixed:
             return self.fixed[name]
@@ -131,7 +149,7 @@ class World:
 async def do(number: int, effect: str, _version: int = 0) -> None:
     """The worker may die while a step runs, but not between its effect and its write."""
     world = WORLDS[number]
-    if effect in world.due_s and world.left_s(effect, 0) > 0.1:
+    if world.is_early(effect):
         world.early.append(effect)
     await asyncio.sleep(world.rng.choice([0.1, 0.5, 3]))
     world.may_crash()
@@ -244,6 +262,7 @@ class Interpreter:
         """All its sleeps have one name, so one that is left out must keep its number."""
         for number in range(2):
             if (left_s := self.world.left_s(f"{effect} {number}", 100)) > 0:
+                self.world.note_sleep((name, number), f"{effect} {number}")
                 await self.run.sleep(f"{name} wait", timedelta(seconds=left_s))
             await self._do(name, f"{effect} {number}")
 
