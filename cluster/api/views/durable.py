@@ -120,6 +120,7 @@ def delivered_table(
         pinned_to=execution.version,
         cleanup_ms=0 if table.cleanup is None else max(table.cleanup.deadline_ms - now_ms, 0),
         arrivals_ms=_arrivals_ms(table) if table.unread else None,
+        parked=table.parked is not None,
     )
 
 

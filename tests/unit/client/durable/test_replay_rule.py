@@ -447,6 +447,29 @@ async def test_a_new_call_may_hold_the_semaphore_that_a_stored_call_needs(is_ren
     assert bool(view.parked) if is_renamed else view.state == "succeeded"
 
 
+async def test_a_parked_run_does_nothing_new_whichever_branch_gets_the_lock():
+    world = SimpleNamespace(effects=[], runs=0)
+
+    async def body(run):
+        world.runs += 1
+        lock = asyncio.Lock()
+        user = "ann" if world.runs == 1 else "joe"
+
+        async def branch(name, pause_s):
+            await asyncio.sleep(pause_s)
+            async with lock:
+                await run.checkpoint(f"{name} {user}", world.effects.append, f"{name} {user}")
+                await run.sleep(f"{name} rests", HOUR)
+
+        await asyncio.gather(branch("a", 0 if world.runs < 3 else 2), branch("b", 1))
+
+    async with started(body, check_replays=False) as execution:
+        await asyncio.sleep(2 * 3_600)
+        assert (await execution.view()).parked
+    assert world.runs > 3
+    assert world.effects == ["a ann"]
+
+
 @pytest.mark.parametrize("is_removed", [False, True])
 async def test_a_retried_step_waits_for_a_branch_that_is_slow_outside_its_steps(is_removed):
     world = SimpleNamespace(effects=[], runs=0)
