@@ -40,6 +40,7 @@ OF_OTHER_FEATURES = {
     "real_worker": {"StageLetter", "UploadGraph"},
     "store": {"UseStores", "ResetStores"},
     "workflows": {"ContinueWorkflows"},
+    "packing": {"PackJobs", "UnpackJobs", "PackKeys", "SweepKeys"},
     "jobs": {"EarlyClaim", "SetBudget"},
 }
 """The operations that the mixed workload need not cause, by the feature that does."""
@@ -53,9 +54,11 @@ def operations_below(base: type[Operation]) -> set[str]:
 
 
 def short_plan(seed: int, feature: str) -> Plan:
-    """Only a repair of time needs a fault. The rest is cheapest on one node."""
+    """A repair of time needs a fault, and a backlog several nodes. The rest runs on one."""
     if feature == "durable":
         return plan(seed, [LEAP], [feature], DEFAULTS)
+    if feature == "packing":
+        return replace(plan(seed, (), ["jobs"], DEFAULTS), faults=[], packs=True)
     limits = Limits(max_state_bytes=50_000_000 * (feature == "jobs"), small_entries=True)
     features = [feature, *["archive"] * (seed % 2), *["workflows"] * (feature == "notifications")]
     drawn = replace(plan(seed, (), features, limits), nodes=1, skews_ms=[0], faults=[])

@@ -135,9 +135,7 @@ def test_writes_whose_responses_are_lost_take_effect_once():
     assert run.leaderships > 1
 
 
-def test_same_seed_gives_the_same_trace_in_any_checkout(
-    tmp_path: Path,
-):
+def test_same_seed_gives_the_same_trace_in_any_checkout(tmp_path: Path, monkeypatch):
     """This process may have the compiled core. The other has sources under a longer path."""
     checkout = tmp_path / ("elsewhere" * 8)
     for package in ("support", "mutants"):
@@ -154,6 +152,7 @@ def test_same_seed_gives_the_same_trace_in_any_checkout(
         check=True,
     )
     there = (tmp_path / f"seed-{WITH_ALL}.trace").read_text()
+    monkeypatch.setattr(os, "getpid", lambda: 123_456_789)  # longer than any real one
     assert there.splitlines() == simulate(plan(WITH_ALL)).trace.splitlines()
 
 

@@ -23,8 +23,8 @@ FEATURE_BUGS = (
     Mutant(
         "backfill-exceeds-at-once",
         "At most at_once backfilled runs of a job are leased.",
-        "cluster/state/model/timetables.py::_waits_in_own_line",
-        "return last is not None and is_ahead(last, run, level)",
+        "cluster/state/model/timetables.py::waits",
+        "return _waits_in_own_line(recurrence.backfills, execution, level)",
         "return False",
     ),
     Mutant(

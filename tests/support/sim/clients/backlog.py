@@ -16,6 +16,11 @@ _EARLY_SHARE = 0.15
 _RETRY = messages.Retry(max_attempts=100, initial_ms=0)
 
 
+def _is_brief(number: int) -> bool:
+    """Whether a job's key ends within the run, so that the leader sweeps it from its page."""
+    return number % 7 == 0
+
+
 class BacklogClient(Client):
     """It is its own worker."""
 
@@ -37,6 +42,7 @@ class BacklogClient(Client):
             payload=number,
             schedule=messages.After(delay_ms=delay_ms),
             idempotency_key=f"backlog-{number}",
+            idempotency=messages.Idempotency(window_ms=2_000) if _is_brief(number) else None,
             priority=9 if number % 10 == 0 else 5,
             retry=_RETRY,
         )
@@ -45,8 +51,8 @@ class BacklogClient(Client):
         self._ids = await self._create(self._jobs)
         while True:
             await self._work()
-            if self._undelivered and self.rng.random() < 0.3:
-                number = self.rng.randrange(JOBS)
+            number = self.rng.randrange(JOBS)
+            if self._undelivered and self.rng.random() < 0.3 and not _is_brief(number):
                 if await self._create([self._jobs[number]]) != [self._ids[number]]:
                     self.around.violated(f"backlog: the key of job {number} was forgotten")
             if not self._undelivered:
