@@ -269,3 +269,23 @@ async def test_replay_tells_a_number_from_the_fencing_token(client, number):
 
     await started(client, release(order), number)
     assert not await findings(client, release(order))
+
+
+async def test_a_new_call_that_holds_a_lock_leaves_the_run_unchecked(client):
+    def version(pauses_s, step="charge"):
+        async def order():
+            run, lock = current_execution(), asyncio.Lock()
+
+            async def branch(item, pause_s):
+                await asyncio.sleep(pause_s)
+                async with lock:
+                    await run.checkpoint(f"{step} {item}", charge, item)
+                    await run.receive(f"paid {item}")
+
+            await asyncio.gather(*map(branch, "ab", pauses_s, strict=True))
+
+        return release(order)
+
+    await started(client, version([0, 1]))
+    assert (await findings(client, version([1, 0]))).startswith("unchecked: a branch")
+    assert (await findings(client, version([0, 1], "bill"))).startswith(PARKED)

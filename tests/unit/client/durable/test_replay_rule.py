@@ -470,6 +470,34 @@ async def test_a_parked_run_does_nothing_new_whichever_branch_gets_the_lock():
     assert world.effects == ["a ann"]
 
 
+async def test_a_run_that_only_its_lock_keeps_parked_names_the_remedy():
+    world = SimpleNamespace(effects=[], runs=0, step="list")
+
+    async def body(run):
+        world.runs += 1
+        semaphore = asyncio.Semaphore(2)
+
+        async def branch(item):
+            await asyncio.sleep(item if world.runs == 1 else 5 - item)
+            async with semaphore:
+                await run.checkpoint(f"send {item}", world.effects.append, item)
+                await run.sleep(f"rest {item}", HOUR)
+
+        await asyncio.gather(*map(branch, await run.checkpoint(world.step, lambda: [1, 2, 3, 4])))
+
+    async with started(body, check_replays=False) as execution:
+        await asyncio.sleep(60)
+        world.step = "renamed"
+        await asyncio.sleep(3_600)
+        assert "go-on" not in (await execution.view()).parked.message
+        world.step = "list"
+        await asyncio.sleep(600)
+        assert "`timeball parked go-on`" in (await execution.view()).parked.message
+        await execution.client.go_on(execution.job.execution_id)
+        await execution.result()
+    assert sorted(world.effects) == [1, 2, 3, 4]
+
+
 @pytest.mark.parametrize("is_removed", [False, True])
 async def test_a_retried_step_waits_for_a_branch_that_is_slow_outside_its_steps(is_removed):
     world = SimpleNamespace(effects=[], runs=0)
