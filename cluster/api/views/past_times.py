@@ -110,7 +110,8 @@ class _Past:
         last_ms = period.end_ms - 1
 
         def add(timetable: Timetable, after_ms: int, until_ms: int, count: int) -> None:
-            after_ms, until_ms = max(after_ms, period.from_ms - 1), min(until_ms, last_ms)
+            after_ms = max(after_ms, period.from_ms - 1)
+            until_ms = min(until_ms, last_ms)
             if not timetable.after_end and after_ms < until_ms:
                 times.update(walk(timetable, after_ms, until_ms, count))
 
