@@ -385,7 +385,8 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "retry-repeats-finished-work": (WORKFLOWS, {"step_once"}),
     "stale-completion-adds-follow-ups": (WORKFLOWS, {"follow-ups"}),
     "step-result-lost-with-its-job": (SHORT_RETENTION, {"step_inputs"}),
-    "expired-step-strands-its-workflow": (WORKFLOWS, {"workflow_stuck"}),
+    # A composer follows its workflow to the end, so the run usually never gets to its final checks.
+    "expired-step-strands-its-workflow": (WORKFLOWS, {"stuck", "workflow_stuck"}),
     "last-checkpoint-write-wins": (STEPS, {"checkpoint_changed"}),
     "delivery-lacks-a-checkpoint": (STEPS, {"checkpoint_lost"}),
     "any-token-writes-checkpoints": (STEPS, {"stale_write"}),
