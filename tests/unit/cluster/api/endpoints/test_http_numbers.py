@@ -17,6 +17,8 @@ from timeball.cluster.wire.query import LIMIT, QueryString
 LISTS = (inspect.ListType, inspect.VarTupleType)
 SLOT = "@"
 """The placeholder for the number in a document."""
+ANY_KEY = "..."
+"""What an error has in the place of a map's key."""
 NOT_JSON = ("NaN", "Infinity", "-Infinity")
 INVALID_NUMBERS = [
     *("1e999", "-1e999", "-0.0", "0.0", "1.0", "1.5", "5e0", "1e3"),
@@ -72,6 +74,8 @@ def slots(kind: inspect.Type) -> Iterator[tuple[Any, inspect.IntType, bool]]:
         elif isinstance(inner, LISTS):
             for found, number, nullable in slots(inner.item_type):
                 yield [found], number, nullable
+        elif isinstance(inner, inspect.DictType) and isinstance(inner.value_type, inspect.IntType):
+            yield {ANY_KEY: SLOT}, inner.value_type, False
 
 
 def all_slots() -> list[Any]:
@@ -94,7 +98,8 @@ def name_of_slot(document: Any, path: str = "") -> str:
     """The path of the slot as a client writes it."""
     parts = document.items() if isinstance(document, dict) else enumerate(document)
     for name, part in parts:
-        inner = f"{path}[{name}]" if isinstance(name, int) else f"{path}.{name}".lstrip(".")
+        is_index = isinstance(name, int) or name == ANY_KEY
+        inner = f"{path}[{name}]" if is_index else f"{path}.{name}".lstrip(".")
         if part == SLOT:
             return inner
         if isinstance(part, dict | list) and (found := name_of_slot(part, inner)):
@@ -144,6 +149,7 @@ def test_integer_field_discovery_finds_nested_request_fields() -> None:
         "Claim.lease_ms",
         "Failures.items[0].retry_after_ms",
         "SingleHold.token",
+        "ScheduleApply.versions[...]",
     } <= {str(slot.id) for slot in all_slots()}
 
 
