@@ -173,7 +173,8 @@ async def test_commands_list_parked_runs_and_act_on_one_or_many(tmp_path):
         )
         assert "go_on" in await run("bulk list")
         async with deployed(cluster, ledger, "bill"):
-            await until(lambda: has(cluster, "scheduled_executions", 0))
+            # A worker that stops would leave their last steps to the next one.
+            await asyncio.gather(*(one.result() for one in jobs if one.id != third))
     assert Counter(ledger.read_text().split()[::2]) == {"charge": 11, "ship": 5}
 
 
