@@ -151,8 +151,6 @@ async def test_no_job_of_a_worker_inside_a_program_fails_because_of_its_output(p
 
 @pytest.mark.parametrize("name", ["lock", "pool", "tqdm", "joblib"])
 async def test_a_process_is_reused_despite_a_librarys_helpers_but_not_after_a_child(project, name):
-    if name in ("tqdm", "joblib"):
-        pytest.importorskip(name)
     await project.run("worker tasks")
     first = await project.result(await project.call("use", name))
     assert await project.result(await project.call("use", name)) == first
