@@ -8,18 +8,19 @@ from collections import Counter
 from contextlib import AsyncExitStack, closing
 from random import Random
 from statistics import median
-from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from support.clock_nodes import HOUR_MS, Nodes
 from support.raft_harness import virtual
 from timeball._system import clocks
 from timeball.client import At, Client, NewJob, Worker
 from timeball.client.api.base import Environment
-from timeball.client.messages import Claimed
+from timeball.client.messages import Claimed, Delivery
 from timeball.client.testing.transport import VirtualNetwork
 from timeball.client.transport.http import drive
+from timeball.client.worker.lease import Lease
 from timeball.client.worker.upcoming import TICK_MS, Upcoming
 
 
@@ -121,7 +122,8 @@ async def test_no_job_starts_early_through_failovers_and_steps_of_the_clocks(ske
 def deliver(upcoming, per_ms, milliseconds):
     """Deliver jobs that are due from 1 ms on, and return when the response has arrived."""
     times_ms = [2 + number // per_ms for number in range(per_ms * milliseconds)]
-    leases = [SimpleNamespace(delivery=SimpleNamespace(due_ms=x)) for x in times_ms]
+    delivery = Delivery("1-1", "1", "default", 1, 1, 1, 0, 0, 10_000, 0, "", None)
+    leases = [Lease(replace(delivery, due_ms=x), "default", 0, 0, False) for x in times_ms]
     arrived_s = upcoming.now_s()
     assert upcoming.delay_until_due(leases, Claimed("", [], now_ms=1), arrived_s) == []
     return arrived_s
