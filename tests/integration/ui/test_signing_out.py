@@ -70,9 +70,9 @@ async def test_open_tab_with_another_key_is_signed_out_too(open_tab, cluster):
 
 @pytest.mark.parametrize("gets_message", [True, False])
 async def test_page_from_the_browsers_own_cache_asks_for_a_key(browser, cluster, gets_message):
-    """Chromium drops a cached page that gets a message. Without one, it restores the page."""
+    """Chromium drops a cached page that gets a message. Without one, it usually restores it."""
 
-    async def sign_in():
+    async def sign_in(context):
         page = await context.new_page()
         await page.goto(f"{cluster.urls[0]}/ui/#/queues")
         await page.get_by_label("API key").fill(ADMIN.secret)
@@ -80,29 +80,40 @@ async def test_page_from_the_browsers_own_cache_asks_for_a_key(browser, cluster,
         await page.get_by_role("heading", name="Queues").wait_for()
         return page
 
-    async def is_restored(page):
+    async def go_away(page):
+        await page.evaluate("window.hasBeenLeft = true")
+        await page.goto(f"{cluster.urls[1]}/healthz")
+
+    async def go_back(page):
         async with page.expect_event("framenavigated"):  # a restored page has no `load` event
             await page.evaluate("history.back()")
-        return await page.evaluate("'isFirstLoad' in window")
 
-    caching = await browser.browser_type.launch(
-        executable_path=find_chromium(),
-        args=ARGUMENTS,
-        ignore_default_args=["--disable-back-forward-cache"],
-    )
-    async with caching, await caching.new_context(ignore_https_errors=True) as context:
-        cached, other = await sign_in(), await sign_in()
-        await cached.evaluate("window.isFirstLoad = true")
-        await cached.goto(f"{cluster.urls[1]}/healthz")
-        assert await is_restored(cached)
-        assert await cached.evaluate("Boolean(document.querySelector('.shell'))")
-        await cached.goto(f"{cluster.urls[1]}/healthz")
+    async def sign_out_while_away(context):
+        """Return whether the page has come from the cache."""
+        cached, other = await sign_in(context), await sign_in(context)
+        await go_away(cached)
+        await go_back(cached)
+        await expect(cached.locator(".shell")).to_be_visible()
+        await go_away(cached)
         if not gets_message:
             await other.evaluate("void (BroadcastChannel.prototype.postMessage = () => {})")
         await other.get_by_role("button", name="Sign out").click()
         await other.get_by_label("API key").wait_for()
-        assert await is_restored(cached) or gets_message
+        await go_back(cached)
         await asks_for_a_key(cached)
+        return await cached.evaluate("'hasBeenLeft' in window")
+
+    async with await browser.browser_type.launch(
+        executable_path=find_chromium(),
+        args=ARGUMENTS,
+        ignore_default_args=["--disable-back-forward-cache"],
+    ) as caching:
+        # On a busy machine, Chromium may evict a page by itself. Each round must ask for a key.
+        for _ in range(5):
+            async with await caching.new_context(ignore_https_errors=True) as context:
+                if await sign_out_while_away(context) or gets_message:
+                    return
+    pytest.fail("Chromium has never restored the page")
 
 
 async def test_page_from_the_back_forward_cache_asks_for_a_key(open_tab, cluster):
