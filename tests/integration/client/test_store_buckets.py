@@ -17,7 +17,7 @@ from timeball.client import Client, SyncClient, Unavailable
 from timeball.client.messages import StoreInfo, UnusedValues
 from timeball.client.store import access, copies
 from timeball.client.store.access import GiveUpPolicy
-from timeball.client.store.objects import Store
+from timeball.client.store.objects import Store, open_store
 from timeball.client.store.sweep import Sweep
 
 pytestmark = pytest.mark.slow
@@ -76,6 +76,7 @@ async def test_an_enqueue_ends_at_its_time_limit_although_the_bucket_never_respo
     shared_cluster, proxy, monkeypatch, kind
 ):
     monkeypatch.setenv("TIMEBALL_STORE", proxy.url)
+    open_store(proxy.url)  # on a busy machine, loading its library could use up the time limit
     proxy.fault = lambda method, _: "stall" if method == "PUT" else None
     client = kind(shared_cluster.urls, timeout_ms=timedelta(seconds=4), **APP.options)
     began_s = time.monotonic()
