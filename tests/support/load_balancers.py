@@ -57,7 +57,11 @@ class LoadBalancer:
         command = self._nginx() if self._kind == "nginx" else self._haproxy()
         with self.log.open("ab") as log:
             command = (*self._launcher, *command)
-            self._process = await asyncio.create_subprocess_exec(*command, stdout=log, stderr=log)
+            # Linux shares the CPUs among sessions. In that of the nodes and of all other tests,
+            # a busy load balancer waits for seconds, and leases expire.
+            self._process = await asyncio.create_subprocess_exec(
+                *command, stdout=log, stderr=log, start_new_session=True
+            )
         try:
             await asyncio.wait_for(self._wait_until_ready(), 30)
         except BaseException:

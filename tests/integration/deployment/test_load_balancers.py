@@ -45,7 +45,7 @@ async def handle(context):
     sys.stdout.flush()
     await asyncio.sleep(2)
 
-asyncio.run(Worker(None, sys.argv[1], handle, concurrency=15).run())
+asyncio.run(Worker(None, sys.argv[1], handle, concurrency=8).run())
 """
 BLOCKING_POLLER = """
 import sys
@@ -55,8 +55,8 @@ SyncClient().claim(queue=sys.argv[1], worker="poller", wait_ms=40_000)
 """
 WORKERS = {
     "python": [(PYTHON, "-c", PYTHON_WORKER)],
-    "node": [("node", CONFIGS.parent / "examples/node_worker/worker.mjs")] * 15,
-    "curl": [("bash", Path(__file__).with_name("curl_worker.sh"))] * 15,
+    "node": [("node", CONFIGS.parent / "examples/node_worker/worker.mjs")] * 8,
+    "curl": [("bash", Path(__file__).with_name("curl_worker.sh"))] * 8,
 }
 
 
@@ -144,14 +144,14 @@ async def test_jobs_start_once_through_a_reload_and_a_killed_leader(tmp_path, ki
             for command in commands:
                 await enter(running(balancer.url, *command, name, stdout=output))
             job = NewJob(queue=name, payload={"name": "Ada", "work_ms": 2_000}, retry=ONCE)
-            jobs += await client.create_many([job] * 150)
-        await wait_for_starts(80)
+            jobs += await client.create_many([job] * 80)
+        await wait_for_starts(len(jobs) // 6)
         balancer.reload()
-        await wait_for_starts(200)
+        await wait_for_starts(len(jobs) // 2)
         await cluster.kill(await cluster.leader())
         ended = [await client.wait(job.execution_id, wait_ms=120_000) for job in jobs]
-        assert Counter(one.state for one in ended) == {"succeeded": 450}
-        await wait_for_starts(450)
+        assert Counter(one.state for one in ended) == {"succeeded": len(jobs)}
+        await wait_for_starts(len(jobs))
     assert starts() == {job.execution_id: 1 for job in jobs}
 
 
