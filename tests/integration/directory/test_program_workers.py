@@ -37,6 +37,7 @@ async def in_pools() -> int:
 def begin():
     print(slow.enqueue().id, file=open("job", "w", buffering=1))
     wait_for("began")
+    open("ready", "w").close()  # the job can begin before `enqueue` has returned its id
 """
 DRAINS = "stopping when the running jobs end"
 
@@ -193,7 +194,7 @@ CTRL_C = {
 @pytest.mark.parametrize("main", CTRL_C)
 def test_ctrl_c_during_a_job_prints_one_line_and_the_second_releases_it(product, main):
     program = start(product, CTRL_C[main])
-    until((product.root / "began").exists)
+    until((product.root / "ready").exists)
     program.send_signal(signal.SIGINT)
     until(lambda: DRAINS in program.output(), 25)
     program.send_signal(signal.SIGINT)
