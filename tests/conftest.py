@@ -82,6 +82,7 @@ def pytest_configure(config: pytest.Config) -> None:
         share = len(local_cluster.PORTS) // worker["workercount"]
         first = int(worker["workerid"].removeprefix("gw")) % worker["workercount"] * share
         local_cluster.PORTS = local_cluster.PORTS[first : first + share]
+        os.environ["PORTS_OF_TEST"] = f"{local_cluster.PORTS.start} {local_cluster.PORTS.stop}"
 
 
 class _ViewFailures(logging.Handler):
@@ -153,9 +154,7 @@ def with_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def real_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Start nodes with the timeouts that users get. Any request may then meet an election."""
-    paths = os.environ["PYTHONPATH"].split(os.pathsep)
-    others = [path for path in paths if path != str(patient_nodes.DIRECTORY)]
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(others))
+    monkeypatch.setenv("REAL_TIMEOUTS", "1")
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
