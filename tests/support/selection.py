@@ -133,7 +133,6 @@ TIERS = {
         "unit/client/store/test_store_outages.py::test_small_jobs_go_on",
         *_of("unit/client/worker/test_gathered_claims.py", "backlog_ child_and_its next_step"),
         "unit/cluster/archive/test_dead_holds.py::test_held_keys_agree_with_their_model",
-        "unit/cluster/archive/test_shared_resources.py::test_only_the_queue_that_uses_up",
         "unit/cluster/api/durable/test_durable_archive_copy.py::test_a_full_table_and_mailbox",
         "unit/cluster/api/durable/test_released_memory.py::test_a_node_frees_the_values",
         "unit/cluster/state/test_state_outage.py::test_retries_after_a_mass_failure",
@@ -143,7 +142,7 @@ TIERS = {
         *_in("unit/client/store", "aws_endpoints"),
         *_of("unit/client/testing/test_guards.py", "django_fails pytest_fails"),
         *_in("unit/client/testing", "pytest_plugin"),
-        *_in("unit/client/worker", "watchdog worker_kinds"),
+        *_in("unit/client/worker", "worker_kinds"),
         # These need other versions of Python.
         "unit/client/durable/test_introspection.py",
     ),
