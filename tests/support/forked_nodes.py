@@ -20,7 +20,7 @@ import pytest
 from support import fork_server
 from timeball.cluster.dev.local_cluster import NODE_COMMAND, LocalCluster
 
-READ_AT_START = ("PYTHON", "LD_", "MALLOC_", "SSL_CERT_", "LANG", "LC_", "TZ")
+READ_AT_START = ("PYTHON", "LD_", "MALLOC_", "SSL_CERT_", "LANG", "LC_", "TZ", "REAL_TIMEOUTS")
 """Prefixes of the variables that are read before the fork. Each set of values gets a server."""
 
 

@@ -122,7 +122,7 @@ TIERS = {
         "properties/test_past_times_model.py::test_seeded_",
         *_in("unit/cluster/dispatch", "dispatch_nights"),
         "unit/cluster/bulk/test_reactions_on_nodes.py::test_bulk_cancel_of_100_000",
-        # Large cases of what cheaper tests also cover.
+        # Slow tests of features that cheaper tests also use.
         *_of("raft/test_raft_scenarios.py", "every_set_of_one_way_cuts damage_to_any_file"),
         "integration/cluster/test_backup_live.py::test_the_restore_bench",
         "compatibility/golden/test_golden.py::test_tracked_state_size",
